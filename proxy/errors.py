@@ -100,6 +100,10 @@ class BadClusterFrame(SipherdError):
     """A frame received from another cluster node violates the protocol. It has not changed any state."""
 
 
+class UnsupportedPeerVersion(BadClusterFrame):
+    """A frame shows that another cluster node runs a release that is too old. The message is its version."""
+
+
 class MissingDeltaBaseError(SipherdError):
     """A peer sent only the changes to a record, but this node lacks the version that they apply to."""
 

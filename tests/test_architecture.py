@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 # A package may import only from itself and from earlier rows, not from its own row.
 LAYERS = (
-    ("proxy.errors", "proxy.constants", "proxy.limits", "proxy.shared_code"),
+    ("proxy.errors", "proxy.constants", "proxy.releases", "proxy.limits", "proxy.shared_code"),
     ("proxy.versions",),
     ("proxy.sip",),
     ("proxy.shm", "proxy.transaction"),

@@ -55,7 +55,7 @@ USED_ELSEWHERE = {
         "DATAGRAMS_READ_FOR_OTHER_WORKER",
     },
     "only tests use them": {
-        "rejected_lookup_count", "add_user", "remove_user",
+        "rejected_lookup_count",
         "COUNTER_COUNT", "check_hash_table_consistency", "sum_over_all_nodes", "corruption_count",
         "counter_totals", "data_and_tombstone_checksums",
         "from_sockaddr", "SHM_COLUMN_AFTER_HISTOGRAMS", "highest_nonce_count",

@@ -140,7 +140,7 @@ class _Call:
             yield f"{len(sessions)} recording sessions, of which {sum(each.is_up for each in sessions)} remain"
             return
         move_s = _PING_INTERVAL_S if self.event == "move" else 0  # a move's gap starts at the last evidence
-        if summary["seconds_unrecorded"] > self._trial.max_unrecorded_s + move_s:
+        if summary["seconds_unrecorded"] > _MAX_UNRECORDED_S + move_s:
             yield f"{summary['seconds_unrecorded']} s unrecorded"
         times = [sessions[0].started_at, *self._recorder.ping_times[sessions[0].call_id], sessions[0].ended_at]
         if (longest_s := max(later - earlier for earlier, later in pairwise(times))) > self._trial.max_ping_distance_s:
@@ -156,8 +156,6 @@ class _Trial:
     def __init__(self, args: argparse.Namespace, directory: Path, cleanup: ExitStack) -> None:
         self._how, self._version = args.how, 1
         self.max_ping_distance_s = select_interval_ms(args.max_gap * 1_000) / 1_000 + 2 * _PING_INTERVAL_S
-        # The streams process of release 1.3 may pass a ping's response to the wrong worker. That costs two intervals.
-        self.max_unrecorded_s = _MAX_UNRECORDED_S + (2 * _PING_INTERVAL_S if args.first else 0)
         relays = [cleanup.enter_context(Rtpengine(directory, host)) for host in (HOST, SECOND_RELAY_HOST)]
         transports = {"udp": SharedUdpTransport(host="127.0.0.2"), "tcp": SharedStreamTransport("127.0.0.3")}
         self.recorders = {name: _Recorder(cleanup.enter_context(closing(each))) for name, each in transports.items()}

@@ -27,8 +27,9 @@ from proxy.cluster.replication import Replication
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.sharing_tags import SharingTags
 from proxy.cluster.store import ReplicatedTables
-from proxy.errors import BadClusterFrame
+from proxy.errors import BadClusterFrame, UnsupportedPeerVersion
 from proxy.limits import bounds
+from proxy.releases import describe_unsupported_version
 from proxy.versions.hlc import HybridClock
 
 FrameHandler = Callable[[PeerLink, ClusterFrame, int, int], None]
@@ -141,11 +142,23 @@ class Cluster:
             self.outbox.counters["unknown_frames"] += 1
         elif not self._check_peer_epoch(link, frame):
             self.outbox.counters["stale_frames"] += 1
+        elif link.unsupported_version and frame.kind not in (FrameKind.HEARTBEAT, FrameKind.BYE):
+            return
         elif self.enabled or frame.kind in (FrameKind.HEARTBEAT, FrameKind.LEASE):
             link.unanswered_request_count = 0
             if frame.kind not in _FRAME_KINDS_WITHOUT_LINK_CHECK:
                 self._next_link_check_at = -1
-            handler(link, frame, now, wall_ms)
+            try:
+                handler(link, frame, now, wall_ms)
+            except UnsupportedPeerVersion as error:
+                self._reject_old_peer(link, str(error))
+
+    def _reject_old_peer(self, link: PeerLink, version: str) -> None:
+        """Stop all exchange with a peer of an unsupported release, until that peer restarts."""
+        if not link.unsupported_version:
+            link.unsupported_version = version
+            self._next_link_check_at = -1
+            self.outbox.log_event("node rejected", f"node {link.peer_node_id} {describe_unsupported_version(version)}")
 
     def _relay_frame(self, frame: ClusterFrame, now: int) -> None:
         """Forward a cluster frame between two peers that have no direct link to each other. A frame
@@ -179,6 +192,7 @@ class Cluster:
         receiver.hello_retry_at = 0
         receiver.rejected_future_record_version = 0
         receiver.handle_event(ReplicationLinkEvent.PEER_RESTARTED)
+        link.unsupported_version = ""
         link.sender.stop_sending()
         link.is_ack_pending = link.needs_retransmission = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer_node_id)
@@ -263,7 +277,9 @@ class Cluster:
 
         If the peer has become reachable or unreachable, its replication link is started or stopped.
         """
-        is_enabled = self.enabled and self.membership.is_peer_enabled(link.peer_node_id)
+        is_enabled = (
+            self.enabled and self.membership.is_peer_enabled(link.peer_node_id) and not link.unsupported_version
+        )
         hop = self.membership.next_hop_node_id(link.peer_node_id, now) if is_enabled else 0
         if hop != link.next_hop_node_id:
             self.outbox.log_event("next hop", f"node {link.peer_node_id} is reached via {hop or 'no route'}")

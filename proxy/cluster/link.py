@@ -248,11 +248,10 @@ class PeerLink:
         self.needs_retransmission = False  # the pending ACK requests a retransmission
         # when the rejection of its HELLO was last logged
         self.hello_rejection_logged_at = -REJECTED_PEER_LOG_INTERVAL_MS
-        # supports dialog IDs in OpenSIPS' format; version 0.1.0 does not
-        self.supports_opensips_dialog_ids = True
+        self.unsupported_version = ""  # the peer's version, if that is too old
         # whether the peer supports gateway quotas; None until its HELLO arrives
         self.supports_gateway_quotas: bool | None = None
-        # optional tables that it supports and older versions may not
+        # the optional tables that it has; None until its HELLO arrives
         self.optional_tables_supported_by_peer: tuple[int, ...] | None = None
         self.replication_stall_reason = ""  # a sentence that explains why replication is stalled
         self.checksums_matched_at = -1  # when the peer's checksums last matched ours

@@ -15,22 +15,22 @@ HELLO (1):
     u64       our wall clock in milliseconds
     u16       number of tables, then one u8 each, ascending
     16 bytes  fingerprint of our secret
-    u8        1 if we support dialog IDs in OpenSIPS' format
+    u8        1, without which release 1.4 would give its calls dialog IDs in another format
     u8        1 if we take part in gateway channel quotas
     u8        number of optional tables, then one u8 each
 
-While any reachable node lacks support for OpenSIPS' dialog IDs, new calls get IDs in the format of
-version 0.1.0. An optional table is replicated and included in the digests only while every
-reachable node supports it, so older nodes never see it.
+An optional table is replicated and included in the digests only while every reachable node has it.
 
 Nodes with different tables do not replicate: they need one cluster for each set of tables that they
 share. Nor do nodes with different secrets: they would store each other's calls but reject their
 requests, because branches and route cookies derive from the secret. The fingerprint is the first
 half of HMAC-SHA-256 over `sipherd: which secret a node has` and the `u16` cluster ID; the key is
-BLAKE2b-256 of the `[node]` secret. A HELLO that ends before the fingerprint is from an earlier
-version, and its secret is not checked. A mismatching HELLO is counted (`hellos_refused`) and gets
+BLAKE2b-256 of the `[node]` secret. A mismatching HELLO is counted (`hellos_refused`) and gets
 no response. Both nodes stay in GREETING, unsynced, and give the reason in their status and once a
 minute in the log. Heartbeats and sharing tags continue, so that one node is still active.
+
+A peer whose frames show an unsupported release (proxy/releases.py) is rejected until it restarts:
+it gets no route, and only its heartbeats and BYE are read.
 
 WELCOME (2): `u64` HELLO ID · `u64` position from which our changes follow · `u8` resumed. The
 stream resumes if the epoch is ours and the position is still in our backlog. Otherwise it starts at
@@ -80,7 +80,7 @@ at once when a peer comes back. The sequence counts heartbeats.
     u8   enabled (0 if an operator has disabled the node)
     u16  number of neighbours; each: u16 node, u8 the link is two-way
     u16  number of sharing tags; each: u64 epoch, u16 holder, u8 name length, name
-    u64  steady clock in milliseconds (proxy/dialog/billing/clock_steps.py); 0 or absent if there is none
+    u64  steady clock in milliseconds (proxy/dialog/billing/clock_steps.py); 0 if there is none
 
 A node is down after 1500 ms without a heartbeat. A direct route needs two-way connectivity;
 otherwise the next hop is the reachable node with the lowest ID that reaches the destination.
@@ -105,8 +105,7 @@ PROVISIONED_ROWS (20): messages between storage processes about provisioned rows
 
 HISTORY_EVENT (21): a registration or call event, encoded by `proxy/shm/history.py`.
 
-HISTORY_EVENT_BATCH (26): several such events, each after its `u16` length. It goes only to nodes
-whose heartbeat has a steady clock, because earlier versions do not know it.
+HISTORY_EVENT_BATCH (26): several such events, each after its `u16` length.
 
 ANYCAST_HANDOVER (22): a datagram for a transaction in progress on the receiving node; see
 `workers/runtime/anycast_messages.py`.
@@ -132,10 +131,11 @@ from typing import NamedTuple
 
 from proxy.cluster.digests import BUCKET_CHECKSUM_ARRAY_BYTES, CHECKSUM_BUCKET_COUNT
 from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
-from proxy.errors import BadClusterFrame
+from proxy.errors import BadClusterFrame, UnsupportedPeerVersion
 from proxy.limits import bounds
 
 _HELLO_STRUCT = Struct("<QQQQH")
+_HELLO_OPTIONS_STRUCT = Struct(f"<{SECRET_FINGERPRINT_BYTES}sBBB")
 _WELCOME_STRUCT = Struct("<QQB")
 _REPLICATION_ACK_STRUCT = Struct("<QHBB")
 _SNAPSHOT_REQUEST_STRUCT = Struct("<QH")
@@ -193,11 +193,9 @@ class HelloMessage(NamedTuple):
     received_change_position: int
     wall_clock_ms: int
     replicated_tables: tuple[int, ...]
-    # fingerprint of the sender's secret; empty from earlier versions
-    node_secret_fingerprint: bytes = b""
-    supports_opensips_dialog_ids: bool = True  # dialog IDs in OpenSIPS' format
+    node_secret_fingerprint: bytes = bytes(SECRET_FINGERPRINT_BYTES)
     supports_gateway_quotas: bool = False  # takes part in gateway channel quotas
-    optional_tables: tuple[int, ...] = ()  # tables that earlier versions lack
+    optional_tables: tuple[int, ...] = ()  # tables that a peer need not have
 
     def encode(self) -> bytes:
         """Serialize this HELLO message into the body of a cluster frame."""
@@ -208,20 +206,10 @@ class HelloMessage(NamedTuple):
             self.wall_clock_ms,
             len(self.replicated_tables),
         )
-        flags = bytes(
-            (
-                self.supports_opensips_dialog_ids,
-                self.supports_gateway_quotas,
-                len(self.optional_tables),
-                *self.optional_tables,
-            )
+        options = _HELLO_OPTIONS_STRUCT.pack(
+            self.node_secret_fingerprint, 1, self.supports_gateway_quotas, len(self.optional_tables)
         )
-        return (
-            head
-            + bytes(self.replicated_tables)
-            + self.node_secret_fingerprint
-            + (flags if self.node_secret_fingerprint else b"")
-        )
+        return head + bytes(self.replicated_tables) + options + bytes(self.optional_tables)
 
     @classmethod
     def decode(cls, body: bytes) -> HelloMessage:
@@ -229,10 +217,13 @@ class HelloMessage(NamedTuple):
         hello_id, epoch, position, wall_ms, count = unpack_integers(_HELLO_STRUCT, body, 0)
         tables = read_bytes(body, _HELLO_STRUCT.size, count)
         offset = _HELLO_STRUCT.size + count
-        fingerprint = read_bytes(body, offset, SECRET_FINGERPRINT_BYTES) if len(body) > offset else b""
-        flags = body[offset + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
-        capabilities = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
-        return cls(hello_id, epoch, position, wall_ms, tuple(tables), fingerprint, *capabilities)
+        if len(body) - offset in (0, SECRET_FINGERPRINT_BYTES):
+            raise UnsupportedPeerVersion("0.1")
+        fingerprint, _, has_quotas, optional_count = _HELLO_OPTIONS_STRUCT.unpack(
+            read_bytes(body, offset, _HELLO_OPTIONS_STRUCT.size)
+        )
+        optional_tables = tuple(read_bytes(body, offset + _HELLO_OPTIONS_STRUCT.size, optional_count))
+        return cls(hello_id, epoch, position, wall_ms, tuple(tables), fingerprint, bool(has_quotas), optional_tables)
 
 
 class WelcomeMessage(NamedTuple):
@@ -407,7 +398,9 @@ class ClusterHeartbeat(NamedTuple):
             neighbours.append((node, bool(is_two_way)))
             offset += _HEARTBEAT_PEER_STRUCT.size
         tags, offset = cls._decode_sharing_tags(body, offset)
-        steady_ms = int.from_bytes(body[offset : offset + 8], "little") if len(body) >= offset + 8 else 0
+        if offset == len(body):
+            raise UnsupportedPeerVersion("0.1")
+        steady_ms = int.from_bytes(read_bytes(body, offset, 8), "little")
         return cls(
             wall_ms,
             replicated_until_ms,

@@ -9,6 +9,7 @@ from proxy.cluster.backlog import ReplicationBacklog
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import PeerLink
 from proxy.cluster.membership import NEVER_SEEN_TIMESTAMP
+from proxy.releases import describe_unsupported_version
 from proxy.shm import table_ids
 
 UP_TO_DATE_TEXT: Final = "has everything"
@@ -32,6 +33,8 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     peer = membership.peers[link.peer_node_id]
     if not membership.is_peer_enabled(link.peer_node_id):
         return "switched off"
+    if link.unsupported_version:
+        return describe_unsupported_version(link.unsupported_version)
     if not link.next_hop_node_id or link.is_unresponsive:
         return _describe_unreachable_peer(peer.last_seen_at, membership.is_peer_alive(link.peer_node_id, now), now)
     if link.replication_stall_reason:

@@ -119,7 +119,7 @@ class Replication:
         self.checksum_scan_cursor = cursor if cursor else -1
 
     def disable_tables_unsupported_by_peers(self, now: int) -> None:
-        """Stop replicating the tables that a reachable peer's software version does not support."""
+        """Stop replicating the tables that are optional, and that a reachable peer lacks."""
         tables_by_peer = [
             link.optional_tables_supported_by_peer for link in self.link_by_peer.values() if link.next_hop_node_id
         ]
@@ -332,7 +332,6 @@ class Replication:
         """
         hello = HelloMessage.decode(frame.body)
         link.hello_wait_started_at = now
-        link.supports_opensips_dialog_ids = hello.supports_opensips_dialog_ids
         link.supports_gateway_quotas = hello.supports_gateway_quotas
         link.optional_tables_supported_by_peer = hello.optional_tables
         self.disable_tables_unsupported_by_peers(now)
@@ -355,10 +354,7 @@ class Replication:
         tables = tuple(sorted(self.settings.tables))
         if hello.replicated_tables != tables:
             return f"it keeps the tables {hello.replicated_tables} and we {tables}"
-        if hello.node_secret_fingerprint and self.settings.secret_fingerprint not in (
-            b"",
-            hello.node_secret_fingerprint,
-        ):
+        if hello.node_secret_fingerprint != self.settings.secret_fingerprint:
             return "its [node] secret differs from ours"
         return ""
 

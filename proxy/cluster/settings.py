@@ -49,7 +49,7 @@ class ClusterProtocolSettings:
     node: int
     peers: tuple[int, ...] = ()
     tables: tuple[int, ...] = ()
-    optional_tables: tuple[int, ...] = ()  # tables that earlier versions do not support
+    optional_tables: tuple[int, ...] = ()  # tables that a peer need not have
     cluster: int = 1
     is_seed_node: bool = False
     tags: tuple[str, ...] = ()
@@ -61,8 +61,7 @@ class ClusterProtocolSettings:
     # maximum snapshot frames in flight; live changes have priority
     snapshot_window_frames: int = 16
     backlog_capacity: int = bounds.MAX_REPLICATION_BACKLOG_CHANGES
-    # result of `make_secret_fingerprint`; if empty, the peers' secrets are not checked
-    secret_fingerprint: bytes = b""
+    secret_fingerprint: bytes = bytes(SECRET_FINGERPRINT_BYTES)  # result of `make_secret_fingerprint`
     # table names shown by clusterer_list_cap
     table_names: dict[int, str] = field(default_factory=dict)
 

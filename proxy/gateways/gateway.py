@@ -13,8 +13,8 @@ from proxy.shm.hash_functions import fnv1a, mix64
 PROBE_ALWAYS: Final = 0
 PROBE_WHILE_DOWN: Final = 1
 PROBE_NEVER: Final = 2
-# number of `GatewayEntry` fields that earlier versions know
-_FIELD_COUNT_IN_OLD_VERSIONS: Final = 21
+# The routing snapshot stores this many fields of a `GatewayEntry` by position, and the others by name.
+_POSITIONAL_FIELD_COUNT: Final = 21
 # fields for outbound registration, in the order used by messages and checksums
 REGISTRATION_FIELDS: Final = (
     *("registrar", "uri", "aor", "contact", "contact_params", "third_party_registrant"),
@@ -87,16 +87,14 @@ class GatewayEntry(NamedTuple):
         return tuple(getattr(self, registration_field) for registration_field in REGISTRATION_FIELDS)
 
     @property
-    def fields_known_to_old_versions(self) -> tuple[Any, ...]:
-        """The values of the fields that earlier sipherd versions know, in the order they expect."""
-        return tuple(self)[:_FIELD_COUNT_IN_OLD_VERSIONS]
+    def positional_fields(self) -> tuple[Any, ...]:
+        """The values that the routing snapshot stores by position."""
+        return tuple(self)[:_POSITIONAL_FIELD_COUNT]
 
     @property
     def non_empty_optional_fields(self) -> dict[str, Any]:
-        """The non-empty fields that earlier sipherd versions do not know, as a dict by name."""
-        pairs = zip(
-            self._fields[_FIELD_COUNT_IN_OLD_VERSIONS:], tuple(self)[_FIELD_COUNT_IN_OLD_VERSIONS:], strict=True
-        )
+        """The non-empty fields that the routing snapshot stores by name."""
+        pairs = zip(self._fields[_POSITIONAL_FIELD_COUNT:], tuple(self)[_POSITIONAL_FIELD_COUNT:], strict=True)
         return {name: value for name, value in pairs if value}
 
 

@@ -4,8 +4,8 @@ The names are those of OpenSIPS (`group:name`, as `get_statistics` prints them),
 monitoring works with sipherd. The group `sipherd` holds counters that OpenSIPS lacks.
 
 An in-place upgrade keeps the process table while the old processes still write to it, so a released
-column must never move: **add new counters at the end.** Derived values (table usage, uptime) are
-not counters; the control process computes them on demand.
+column must never move: **add new counters at the end**, and give a removed one the name "". Derived
+values (table usage, uptime) are not counters; the control process computes them on demand.
 
 The string below a counter is its help text in `sipherd ctl help statistics` and the metrics.
 """
@@ -126,8 +126,7 @@ RECEIVED_DATAGRAMS: Final = declare_counter("sipherd:received_datagrams")
 """Datagrams received."""
 SENT_DATAGRAMS: Final = declare_counter("sipherd:sent_datagrams")
 """Datagrams sent."""
-DATAGRAMS_READ_FOR_OTHER_WORKER: Final = declare_counter("sipherd:neighbour_datagrams")
-"""Always 0, because each worker reads only its own sockets. It is kept for existing dashboards."""
+declare_counter("")  # a free column
 SEND_ERRORS: Final = declare_counter("sipherd:send_errors")
 """Datagrams that the kernel failed to send."""
 DATAGRAMS_DROPPED_BY_KERNEL: Final = declare_counter("sipherd:receive_drops")
@@ -658,7 +657,9 @@ CDR_COPIES_DELETED_EARLY: Final = declare_counter("sipherd:cdr_copies_deleted_ea
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
-SHM_COLUMN_BY_COUNTER_NAME: Final = {name: shm_column_for_counter(place) for place, name in enumerate(COUNTER_NAMES)}
+SHM_COLUMN_BY_COUNTER_NAME: Final = {
+    name: shm_column_for_counter(place) for place, name in enumerate(COUNTER_NAMES) if name
+}
 # Gauges are reset to 0 in the row of a process that has exited.
 SHM_COLUMNS_OF_GAUGES: Final = frozenset(
     {

@@ -50,18 +50,11 @@ class DialogTable(FileBackedHashTable):
 
     @property
     def opensips_hash_size(self) -> int:
-        """The size of OpenSIPS' dialog hash table, used to make compatible dialog IDs.
-
-        It is 0 while a replication peer runs sipherd 0.1.0, which understands only its own ID
-        format.
-        """
+        """The size of OpenSIPS' dialog hash table, used to make compatible dialog IDs; 0 until it is set."""
         return self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
 
     def set_opensips_hash_size(self, size: int) -> None:
-        """Set the size of OpenSIPS' dialog hash table, which is needed to generate dialog IDs that OpenSIPS accepts.
-
-        With size 0, IDs keep the format of sipherd 0.1.0. Called at startup and by the clusterer.
-        """
+        """Set the size of OpenSIPS' dialog hash table, which is needed to generate dialog IDs that OpenSIPS accepts."""
         self.arena.put_u32(_OPENSIPS_HASH_SIZE_OFFSET, size)
 
     def to_opensips_id(self, did: bytes, call_id: bytes) -> bytes:

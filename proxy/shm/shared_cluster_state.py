@@ -42,7 +42,7 @@ _TOMBSTONE_CUTOFF_OFFSET = layout.HEADER_BYTES + 8
 _REPLICATION_WATERMARK_OFFSET = layout.HEADER_BYTES + 16
 _EXPIRY_GRACE_SECONDS_OFFSET = layout.HEADER_BYTES + 24
 _SHARING_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
-# not in `FILE_LAYOUT_DESCRIPTION`, because earlier versions share the file
+# not in `FILE_LAYOUT_DESCRIPTION`, because release 1.4 shares the file
 _PEER_SYNC_STATE_OFFSET = layout.HEADER_BYTES + 40
 _LEASE_DEADLINE_OFFSET = layout.HEADER_BYTES + 48
 _ADOPTED_NODES_OFFSET = 1_024
@@ -58,7 +58,6 @@ _SHARING_TAG_STATE_VERSION_MASK = _SHARING_TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_RESYNC_PENDING = 1  # a peer is unreachable or has just returned, and may know more
-# Versions before 1.3 also write 2, which means the same here.
 PEERS_HEARTBEAT_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
 

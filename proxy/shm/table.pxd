@@ -15,7 +15,6 @@ cdef size_t _STRIPE_CHANGE_COUNT_OFFSET, _STRIPE_RECORD_COUNT_OFFSET
 cdef size_t _STATISTICS_SUM_OFFSET_IN_STRIPE
 cdef size_t _CORRUPT_CHAIN, _RECORD_COUNT_OFFSET, _RECOVERED_LOCK_COUNT_OFFSET
 cdef size_t _RECOVERED_SLOT_COUNT_OFFSET
-cdef size_t _LEGACY_NO_LOSS_UNTIL_TIME_OFFSET
 cdef size_t _CACHE_LINE_BYTES, _PAGE_BYTES, _PREFETCH_BYTES_PER_RECORD
 cdef Py_ssize_t _BUCKETS_PER_PREFETCH
 cdef int _MAX_LOCK_FREE_READ_ATTEMPTS
@@ -41,7 +40,6 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(hash32="uint32_t", stripe_offset="size_t")
     cpdef bint commit(self, bytes key, uint64_t cas_token, bytes payload, uint64_t expires_at,
                       uint32_t item_count) except -1
-    cpdef int write_integrity_timestamp_for_old_releases(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
     @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", offset="Py_ssize_t")
     cpdef tuple scan(self, Py_ssize_t cursor, Py_ssize_t limit)

@@ -78,7 +78,6 @@ _STATISTICS_SUM_OFFSET_IN_STRIPE = layout.LOCK_BYTES + 8
 _RECORD_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 8
 _RECOVERED_LOCK_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 16
 _RECOVERED_SLOT_COUNT_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 24
-_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET = layout.FILE_SPECIFIC_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 _MAX_LOCK_FREE_READ_ATTEMPTS = 100
 _PREFETCH_BYTES_PER_RECORD = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
@@ -340,14 +339,6 @@ class SharedHashTable(HashChains):
     def reclaimed_leaked_slot_count(self) -> int:
         """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
         return self.arena.u64(_RECOVERED_SLOT_COUNT_OFFSET)
-
-    def write_integrity_timestamp_for_old_releases(self, now: int) -> int:
-        """Store in the file header the time (`now`) up to which the table has lost no records.
-
-        Only older sipherd releases read this timestamp.
-        """
-        self.arena.put_u64(_LEGACY_NO_LOSS_UNTIL_TIME_OFFSET, now)
-        return 0
 
     def close(self, is_clean_shutdown: bool = False) -> None:
         """Unmap the table. `is_clean_shutdown` marks the file as cleanly closed, and may be True

@@ -12,7 +12,7 @@ from typing import Final
 from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
-# rounded up to seconds, for older versions
+# rounded up to seconds; 0 if records were lost
 _NO_LOSS_SINCE_SECONDS_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 40
 _CLEAN_SHUTDOWN_TOKEN_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 48
 _CLEAN_SHUTDOWN_TIME_OFFSET: Final = layout.FILE_SPECIFIC_HEADER_OFFSET + 56
@@ -41,8 +41,6 @@ def set_intact_since_timestamp_if_unset(table: SharedHashTable, now: float) -> N
         now_ms = int(now * 1_000)
         table.arena.put_u64(_NO_LOSS_SINCE_MILLISECONDS_OFFSET, now_ms)
         table.arena.put_u64(_NO_LOSS_SINCE_SECONDS_OFFSET, now_ms // 1_000 + 1)
-    # older versions delete database rows that predate this and are not in the table
-    table.write_integrity_timestamp_for_old_releases(0)
 
 
 def init_intact_since_timestamp(table: SharedHashTable, now: float) -> None:

@@ -192,8 +192,7 @@ class WorkerTable:
         return baseline if baseline < _SOCKET_DROP_BASELINE_UNSET else baseline - _MASK64 - 1
 
     def announce_job_handover(self, worker_slot: int) -> None:
-        """Tell later workers that this one will pass a call's jobs on together with the call."""
-        # The generation is the mark, because a supervisor of release 1.3 would not reset a flag.
+        """Tell workers of release 1.4, which a rollback starts, that this one passes a call's jobs on."""
         self.arena.put_u32(_slot_offset(worker_slot) + _JOB_HANDOVER_OFFSET, self.generation(worker_slot))
 
     def acknowledge_supervisor_commands(self, worker_slot: int, version: int) -> None:
@@ -237,14 +236,6 @@ class WorkerTable:
         for an empty slot.
         """
         return self.arena.u32(_slot_offset(worker_slot) + _WORKER_GENERATION_OFFSET)
-
-    def hands_over_jobs(self, worker_slot: int) -> bool:
-        """Return False for a worker of release 1.3 or earlier, which keeps its jobs until it exits."""
-        return self.arena.u32(_slot_offset(worker_slot) + _JOB_HANDOVER_OFFSET) == self.generation(worker_slot)
-
-    def list_generation_slots(self, generation: int) -> list[int]:
-        """Return the slots of a generation that is still in use, including those whose workers have exited."""
-        return [slot for slot in range(MAX_WORKER_SLOTS) if self.generation(slot) == generation]
 
     def list_states(self) -> dict[int, tuple[WorkerCommand, WorkerPhase]]:
         """Return the command and the phase of each slot that has a worker."""

@@ -58,7 +58,7 @@ def group_replicated_tables(setting: Sequence[str]) -> tuple[tuple[str, ...], tu
     """Split `[cluster] provisioned` into the main tables and the added ones, which are replicated separately.
 
     Nodes exchange a group only if they have the same tables in it. With two groups, users are still replicated
-    during a rolling upgrade from version 1.3, and while a table is added to one node after the other.
+    while a table is added to one node after the other.
     """
     main = tuple(name for name in setting if not name.startswith(ADDED_TABLE_MARK))
     added = [name.removeprefix(ADDED_TABLE_MARK) for name in setting if name.startswith(ADDED_TABLE_MARK)]

@@ -33,7 +33,7 @@ LOCAL_TAG_FIELD: Final = b"tag"  # our To tag
 WATCHED_URI_FIELD: Final = b"watched"  # the URI in To
 WATCHER_URI_FIELD: Final = b"watcher"  # the URI in From
 WATCHER_AOR_FIELD: Final = b"account"  # the watcher's address of record
-ADMITTED_FIELD: Final = b"admitted"  # set unless a version before 1.4 has checked the watcher, by From alone
+ADMITTED_FIELD: Final = b"admitted"  # without it, as stored before release 1.4, a refresh gets 481
 TRUNK_FIELD: Final = b"trunk"  # the encoded `Trunk`, if the watcher is a gateway
 TRUNK_HOST_FIELD: Final = b"host"  # the IP address from which that gateway has subscribed
 

@@ -31,7 +31,6 @@ from sipherd.backup.service_files import find_service_files
 from sipherd.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
 from sipherd.cluster_admin.history import load_usable_config
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
-from workers.settings.node_secret import LEGACY_SECRET_FILE
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config
 from workers.system.durable_files import install_durably
@@ -78,7 +77,7 @@ class _Snapshot:
         if (libraries := find_library_directory(config)).is_dir():
             self._add("libraries", libraries.name, libraries, pack_libraries)
         present = {path.name for path in runtime_dir.iterdir()}
-        for name in sorted(present & {NODE_SECRET_FILE, LEGACY_SECRET_FILE, CDR_JOURNAL_FILE}):
+        for name in sorted(present & {NODE_SECRET_FILE, CDR_JOURNAL_FILE}):
             self._add("runtime", name, runtime_dir / name)
         for name, table_id in list_table_files(config).items():
             if name in present:

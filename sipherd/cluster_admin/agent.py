@@ -17,6 +17,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from proxy.errors import ConfigError, SipherdError
+from proxy.releases import describe_unsupported_version
 from sipherd.cluster_admin.file_sets import (
     compute_file_digests,
     list_external_files,
@@ -24,7 +25,14 @@ from sipherd.cluster_admin.file_sets import (
     list_shared_files,
     list_used_files,
 )
-from sipherd.cluster_admin.messages import HEARTBEAT_INTERVAL_S, PROTOCOL, NodeDescription, Request, Response
+from sipherd.cluster_admin.messages import (
+    HEARTBEAT_INTERVAL_S,
+    OLD_PROTOCOL_VERSION,
+    PROTOCOL,
+    NodeDescription,
+    Request,
+    Response,
+)
 from sipherd.cluster_admin.node_files import InstallRejected, NodeFiles
 from sipherd.cluster_admin.staged_check import check_files
 from sipherd.cluster_admin.switchover import call_server, wait_for
@@ -72,7 +80,7 @@ class LocalServer:
         assert request.change is not None
         pid = supervisor_pid(self._runtime_dir)
         running: dict[str, Any] = {}
-        if pid:  # a server before version 1.2 cannot tell, but rejects the reload
+        if pid:
             running = send_command(self._runtime_dir, RUNNING_SETTINGS_METHOD, {}).get("result", {})
         contents = files.read_contents(list_digests([request.change.after])) | request.contents
         response = check_files(self._config, self._runtime_dir, request.change, contents, running)
@@ -265,8 +273,10 @@ def serve_agent(config: Path) -> None:
                 is_locked |= request.step == "lock"
                 if is_locked or request.step == "greet":
                     response = agent.run_step(request)
-                else:  # version 1.2 takes no lock
-                    response = Response(errors=["this node has a newer sipherd: upgrade the other nodes first"])
+                else:
+                    response = Response(
+                        errors=[f"the requesting node {describe_unsupported_version(OLD_PROTOCOL_VERSION)}"]
+                    )
             print(f"\n{response.model_dump_json()}", flush=True)
 
 

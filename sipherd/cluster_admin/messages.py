@@ -12,7 +12,8 @@ from pydantic import BaseModel, ConfigDict
 from sipherd.cluster_admin.node_files import Change
 from sipherd.cluster_admin.versions import Contents, FileSet, Version
 
-PROTOCOL: Final = 2  # version 1.2 sends none, and overwrites files without comparing versions
+PROTOCOL: Final = 2
+OLD_PROTOCOL_VERSION: Final = "1.2"  # the release that sends no protocol number and takes no lock; it is rejected
 HEARTBEAT_INTERVAL_S: Final = 5.0
 
 Step = Literal["greet", "lock", "describe", "fetch", "check", "install", "reload", "restart", "finish"]

@@ -13,14 +13,13 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from pydantic import BaseModel, ConfigDict, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from proxy.errors import SipherdError
-from sipherd.backup.directory_scan import STAGING_PREFIX
 from sipherd.cluster_admin.file_sets import Snapshot, take_snapshot
 from sipherd.cluster_admin.file_writer import create_parents, remove_entry, staging_file, write_entry
 from sipherd.cluster_admin.versions import (
@@ -37,7 +36,6 @@ from sipherd.cluster_admin.versions import (
 from sipherd.cluster_setup.host_files import find_server_owner
 from workers.system.durable_files import install_durably, sync_new_entry, sync_to_disk
 
-_LEGACY_UNDO_FILE: Final = f"{STAGING_PREFIX}apply.json"  # version 1.2 kept it next to the configuration
 _MAX_REPLACED_SETS: Final = 100
 
 
@@ -64,12 +62,6 @@ class NodeState(BaseModel):
     # For each file whose owner or group this host lacks: the wanted entry, and the one that it got instead.
     substitutes: dict[str, tuple[FileEntry, FileEntry]] = {}
     journal: Change | None = None  # a change that is being written
-
-
-class _LegacyUndoFile(BaseModel):
-    model_config = ConfigDict(val_json_bytes="base64")
-
-    previous: dict[str, bytes] = {}
 
 
 class NodeFiles:
@@ -218,7 +210,6 @@ class NodeFiles:
         if edited := _list_edited(present, change):
             raise SipherdError(f"{', '.join(edited)} changed while this command was running")
         self._store_contents(list_digests([present, change.after, *(each.files for each in change.log)]), contents)
-        self._move_legacy_files(present)
         self._keep_unversioned(present, change)
         self.state.journal = change
         self.save_state()
@@ -327,19 +318,6 @@ class NodeFiles:
             path.parent.mkdir(parents=True, exist_ok=True)
             _write_private_file(path, content)
         return directory
-
-    def _move_legacy_files(self, present: FileSet) -> None:
-        """Move version 1.2's undo file and its `NAME.old` files, which may be keys, out of the configuration's way."""
-        undo_file = self.directory / _LEGACY_UNDO_FILE
-        if not undo_file.exists():
-            return
-        old_files = [name for name in (f"{name}.old" for name in present) if (self.directory / name).is_file()]
-        copies = {name: (self.directory / name).read_bytes() for name in old_files}
-        with suppress(ValidationError):
-            copies |= _LegacyUndoFile.model_validate_json(undo_file.read_bytes()).previous
-        self.notes.append(f"the old files that sipherd 1.2 had kept are now in {self._write_copies(copies)}")
-        for name in (*old_files, _LEGACY_UNDO_FILE):
-            (self.directory / name).unlink()
 
 
 def _list_edited(present: FileSet, change: Change) -> list[str]:

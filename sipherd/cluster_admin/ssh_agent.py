@@ -15,12 +15,12 @@ from typing import Final
 
 from pydantic import ValidationError
 
-from sipherd.cluster_admin.messages import HEARTBEAT_INTERVAL_S, PROTOCOL, Request, Response
+from proxy.releases import UPGRADE_PATH_ADVICE, describe_unsupported_version
+from sipherd.cluster_admin.messages import HEARTBEAT_INTERVAL_S, OLD_PROTOCOL_VERSION, PROTOCOL, Request, Response
 
 _STEP_TIMEOUT_S: Final = 300.0  # longer than a restart may take
 _LOGIN_TIMEOUT_S: Final = 60.0  # ssh may ask for a password, or the node may be overloaded
 _READ_CHUNK_BYTES: Final = 1 << 20
-_UPGRADE_ADVICE: Final = "Upgrade sipherd on that node first"
 # What ssh, sudo or the shell has printed, what to do about it, and whether the node may simply be down.
 _DIAGNOSES: Final = (
     (
@@ -36,7 +36,7 @@ _DIAGNOSES: Final = (
     ),
     (("sudo:",), "Allow that user to run `sudo sipherd` without a password", False),
     (("command not found", "sipherd: not found"), "Install sipherd there, in the PATH of an ssh session", False),
-    (("invalid choice",), _UPGRADE_ADVICE, False),
+    (("invalid choice",), f"Its sipherd is too old: {UPGRADE_PATH_ADVICE}", False),
     (
         ("Connection refused", "kex_exchange_identification", "banner exchange"),
         'The machine is up, but has no ssh server on that port. Start it, or name the port: --ssh "ssh -p PORT"',
@@ -107,8 +107,7 @@ class SshAgent:
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
         if self._exchange(Request(step="greet"), _LOGIN_TIMEOUT_S).protocol < PROTOCOL:
-            errors = ["its sipherd is version 1.2, which cannot tell whether its files have changed"]
-            return Response(errors=errors, advice=_UPGRADE_ADVICE, is_unreachable=True)
+            return Response(errors=[f"it {describe_unsupported_version(OLD_PROTOCOL_VERSION)}"])
         return self._exchange(Request(step="lock", operator=request.operator, origin=request.origin), _STEP_TIMEOUT_S)
 
     def _send_heartbeats(self) -> None:

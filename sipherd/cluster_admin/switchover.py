@@ -51,9 +51,7 @@ def wait_for(condition: Callable[[], object], timeout_s: float) -> bool:
 
 
 def list_problems(failover: dict[str, Any]) -> list[ReadinessProblem]:
-    """Return the problems in the `Failover` part of `cluster_status`. Version 1.2 gives neither kinds nor nodes."""
-    if "problem_details" not in failover:
-        return [ReadinessProblem(ProblemKind.OTHER, WHOLE_CLUSTER, text) for text in failover["problems"]]
+    """Return the problems in the `Failover` part of `cluster_status`."""
     return [ReadinessProblem(each["kind"], each["node"], each["text"]) for each in failover["problem_details"]]
 
 
@@ -99,7 +97,7 @@ class ServiceMover:
 
     def _require_virtual_ip(self) -> None:
         if not self.has_virtual_ip:
-            raise SipherdError("no sharing tag has a virtual IP, or the running server is older than version 1.2")
+            raise SipherdError("no sharing tag has a virtual IP")
 
     def _list_obstacles(self, leaving: int, to_node: int | None) -> list[ReadinessProblem]:
         """Return why the other nodes could not replace one. Its own faults are a reason to leave it, not to stay."""
@@ -173,7 +171,7 @@ class ServiceMover:
         has_several = len(self._failover["leases"]) > 1
         for tag in tags:
             arguments: list[object] = [tag] if has_several else []
-            if to_node is not None and len(self._failover["members"]) > 2:  # version 1.3 rejects a node
+            if to_node is not None:
                 arguments = [tag, to_node]
             call_server(self._directory, "cluster_hand_over", *arguments)
 

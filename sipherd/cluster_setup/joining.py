@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pydantic import Base64Bytes, BaseModel, ValidationError
+from pydantic import Base64Bytes, BaseModel, Field, ValidationError
 
 from proxy.errors import SipherdError
 from sipherd.backup.databases import list_sqlite_files
@@ -49,15 +49,15 @@ from workers.system.systemd_units import SystemdUnits
 
 
 class _Export(BaseModel):
-    """The output of `sipherd cluster export`, as JSON. Version 1.2 knows only the first four fields."""
+    """The output of `sipherd cluster export`, as JSON."""
 
     config: str
     runtime_dir: Path
     peer_hosts: dict[int, str]
     files: dict[str, Base64Bytes]  # relative to the configuration file
-    config_name: str = ""
-    versions: list[Version] = []  # the last one describes the files
-    contents: dict[str, Base64Bytes] = {}  # of all versions, by digest
+    config_name: str
+    versions: list[Version] = Field(min_length=1)  # the last one describes the files
+    contents: dict[str, Base64Bytes]  # of all versions, by digest
     other_pairs: dict[int, str] = {}  # the hosts of the nodes that only `[[cluster.further]]` lists
 
 
@@ -149,14 +149,13 @@ def _start_new_log(export: _Export, config_name: str, node_id: int, runtime_dir:
     private = FileEntry(mode=0o640, owner=str(os.geteuid()), group=str(group))
     with suppress(KeyError):
         private = FileEntry(mode=0o640, owner=pwd.getpwuid(os.geteuid()).pw_name, group=grp.getgrgid(group).gr_name)
-    entries = dict(export.versions[-1].files) if export.versions else {}
-    written = {} if export.versions else dict(export.files)  # version 1.2 exports no modes and owners
-    written[config_name] = export.config.encode()
-    entries[config_name] = entries.pop(export.config_name, private)
-    for name, content in written.items():
-        entry = entries[name] if name in entries and entries[name].kind == "file" else private
-        entries[name] = entry.model_copy(update={"digest": compute_digest(content)})
-        export.contents[entries[name].digest] = content
+    entries = dict(export.versions[-1].files)
+    entry = entries.pop(export.config_name, private)
+    content = export.config.encode()
+    entries[config_name] = (entry if entry.kind == "file" else private).model_copy(
+        update={"digest": compute_digest(content)}
+    )
+    export.contents[entries[config_name].digest] = content
     export.versions = [create_version([], entries, node_id, find_operator_name(), time.time())]
 
 

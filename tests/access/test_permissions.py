@@ -180,8 +180,8 @@ def test_notify_that_only_reports_a_state_passes_between_tenants(tmp_path, event
     assert provider.eve.dial(provider.bob.aor).send("NOTIFY", f"Event: {event}") == 200
 
 
-@pytest.mark.parametrize(("role", "status"), [(Role.SAME_TENANT, 200), (Role.OTHER_TENANT, 481)])
-def test_subscription_of_an_earlier_version_is_checked_at_its_refresh(tmp_path, monkeypatch, role, status):
+@pytest.mark.parametrize("role", [Role.SAME_TENANT, Role.OTHER_TENANT])
+def test_subscription_stored_before_release_1_4_must_be_made_again(tmp_path, monkeypatch, role):
     provider = Provider(tmp_path, OPEN_POLICY)
     sender = Sender(provider, role, IDENTITIES["anonymous in Bob's domain, with own identity"])
     with monkeypatch.context() as earlier_version:
@@ -189,9 +189,7 @@ def test_subscription_of_an_earlier_version_is_checked_at_its_refresh(tmp_path, 
         earlier_version.setattr(subscribe.subscription_fields, "ADMITTED_FIELD", b"unknown")
         leg, first_status = sender.start("SUBSCRIBE", provider.bob.aor, "Event: dialog")
     identity = f"P-Preferred-Identity: <{sender.agent.aor}>"
-    assert (first_status, leg.send("SUBSCRIBE", "Event: dialog", identity)) == (200, status)
-    sender.agent.credentials = None
-    assert leg.send("SUBSCRIBE", "Event: dialog", identity) == (200 if status == 200 else 407)
+    assert (first_status, leg.send("SUBSCRIBE", "Event: dialog", identity)) == (200, 481)
 
 
 def test_user_behind_a_trusted_edge_proxy_is_not_trusted(tmp_path):

@@ -161,7 +161,7 @@ def test_drop_ins_follow_the_package(machine):
     for _ in range(2):
         machine.install("1")
         names = sorted(file.name for file in units.rglob("*.conf"))
-        assert names == ["keepalived-restart.conf", "rtp-ports.conf", "rtpengine-restart.conf"]
+        assert names == ["rtp-ports.conf"]
         assert machine.run("postrm", "remove", "1").returncode == 0
         assert not any(units.rglob("rtp-ports.conf")), "its script is gone"
     assert machine.run("postrm", "purge", "1").returncode == 0

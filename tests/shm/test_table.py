@@ -196,8 +196,6 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
         put(table, b"alice", payload)
         positions.append(table.ring_position_of_last_write)
     assert positions == sorted({*positions})
-    table.write_integrity_timestamp_for_old_releases(1 << 40)
-    assert table.arena.u64(layout.FILE_SPECIFIC_HEADER_OFFSET + 32) == 1 << 40, "the offset that earlier versions read"
 
 
 def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
@@ -213,7 +211,6 @@ def test_table_survives_close_and_attach(tmp_path):
     table = LocationTable.create(path, 1000, seed=3, boot_id=BOOT, created_at=5)
     for number in range(500):
         table.commit(b"k%d" % number, 0, b"v%d" % number, 100 + number, 2)
-    table.write_integrity_timestamp_for_old_releases(0)  # stored in a separate header word
     table.close(is_clean_shutdown=True)
     for boot, clean, same in (
         (BOOT, True, True),

@@ -112,7 +112,7 @@ def test_shared_files_keep_their_layouts() -> None:
 
 
 def test_statistics_keep_their_names_and_columns() -> None:
-    released = STATISTICS.read_text().split()
+    released = STATISTICS.read_text().splitlines()  # an empty line is a free column
     assert list(counters.COUNTER_NAMES[: len(released)]) == released
     columns = [
         measures.BASE_COLUMN_OF_REQUESTS_SENT,

@@ -128,7 +128,7 @@ def find_obstacles(
             yield Obstacle(f"{gap.describe()}; `sipherd cdr forget-gaps` accepts that")
     sources = find_latest_sources(catalog)
     for node in sorted(set(peers) - sources.keys()):
-        yield Obstacle(f"node {node} has never sent its CDRs: it is down, older than 1.4, or has cdr_copies = false")
+        yield Obstacle(f"node {node} has never sent its CDRs: it is down, or has cdr_copies = false")
     for node, source in sorted(sources.items()):
         if source.complete_until_ms < period.to_ms and not _has_left(catalog, source, peers, now_ms):
             yield _explain_incomplete_source(node, source, now_ms)

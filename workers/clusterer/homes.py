@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Any
 
 from proxy.cluster.cluster import Cluster
 from workers.clusterer.link_faults import LinkDiagnosis
@@ -17,8 +17,6 @@ from workers.clusterer.topology import ClusterTopology
 from workers.settings.config_warnings import without_ignored
 from workers.settings.replicated_data import CLUSTER_CONTENTS_LOCATION
 from workers.settings.sections import Config
-
-_FIRST_REPORT_WAIT_MS: Final = 5_000  # version 1.0 sends none
 
 
 def list_sip_addresses(config: Config) -> list[str]:
@@ -69,7 +67,7 @@ class HomeDirectory:
         self._topology = topology
         self._links = links
         self._reports: dict[int, NodeReport] = {}  # the last one of each peer, even if it has failed since
-        self._reachable_since: dict[int, int] = {}
+        self._has_reached_peer = False
         self._has_joined = False  # its peers have known it; a later fault of theirs must not make it unready
 
     def announce(self, report: NodeReport) -> NodeReport:
@@ -96,7 +94,7 @@ class HomeDirectory:
         obstacles = [text for node, text in wrong if node == config.node.id]
         if not self._has_joined:
             pending = [*self._find_peers_that_lack_us(own, peer_reports, now), *self._find_unsynchronised(clusters)]
-            self._has_joined = not pending and bool(self._reachable_since)
+            self._has_joined = not pending and self._has_reached_peer
             obstacles += pending
         return {
             "own": own.sip_addresses[0],
@@ -125,8 +123,8 @@ class HomeDirectory:
         for cluster in self._topology.clusters.values():
             for node, link in cluster.link_by_peer.items():
                 if link.next_hop_node_id:
-                    is_new = now - self._reachable_since.setdefault(node, now) < _FIRST_REPORT_WAIT_MS
-                    if is_new and node not in reports:
+                    self._has_reached_peer = True
+                    if node not in reports:
                         yield f"node {node} has not reported yet"
                 elif cluster.membership.peers[node].last_heartbeat is None and self._links.is_running(node, now):
                     yield f"node {node} is running, but does not know this node: check its [cluster] peers and keys"

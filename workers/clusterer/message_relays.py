@@ -142,17 +142,11 @@ class HistoryEventForwarder:
         return True
 
     def _send_batch(self, batch: bytes) -> bool:
-        """Send several history events to the peers in one frame.
-
-        Return False if no peer is reachable, or if a peer runs a version without batch frames.
-        """
+        """Send several history events to the peers in one frame. Return False if no peer is reachable."""
         links = links_to_reachable_peers(self._topology.clusters.values())
-        heartbeats = [cluster.membership.peers[link.peer_node_id].last_heartbeat for cluster, link in links]
-        if not heartbeats or not all(heartbeat is not None and heartbeat.steady_clock_ms for heartbeat in heartbeats):
-            return False
         for cluster, link in links:
             cluster.outbox.send_frame(link, FrameKind.HISTORY_EVENT_BATCH, 0, batch)
-        return True
+        return bool(links)
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
         if (overflow := len(self._queued_events) + len(bodies) - MAX_QUEUED_HISTORY_EVENTS) > 0:

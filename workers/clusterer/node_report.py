@@ -29,21 +29,16 @@ class NodeReport(BaseModel):
     virtual_ips: list[str] = []  # those that are assigned to the node
     runs_vrrp: bool = False
     faults: list[str] = []
-    fault_kinds: list[str] = []  # the `ProblemKind` of each fault; version 1.2 sends none
-    sip_addresses: list[str] = []  # that its UDP listeners advertise, its home first; version 1.2 sends none
+    fault_kinds: list[str] = []  # the `ProblemKind` of each fault
+    sip_addresses: list[str] = []  # that its UDP listeners advertise, its home first
     bound_addresses: list[str] = []  # of those listeners
     peer_homes: dict[int, str] = {}  # the SIP address that it has for each node
 
     def list_faults(self) -> list[NodeFault]:
         """Return the faults with their kinds."""
-        if len(self.fault_kinds) != len(self.faults):
-            return [
-                MAINTENANCE_FAULT if text == MAINTENANCE_FAULT.text else NodeFault(ProblemKind.OTHER, text)
-                for text in self.faults
-            ]
         return [
             NodeFault(_PROBLEM_KIND_BY_VALUE.get(kind, ProblemKind.OTHER), text)
-            for kind, text in zip(self.fault_kinds, self.faults, strict=True)
+            for kind, text in zip(self.fault_kinds, self.faults, strict=False)
         ]
 
     @property

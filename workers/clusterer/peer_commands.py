@@ -6,7 +6,7 @@ versions may append fields. Nothing is retransmitted, because the requester repo
 peer's control process decides which commands it accepts this way.
 
 A lasting command has its `LastingCommand` as a fifth field. The list of them travels as the result ["lasting", null,
-commands], which version 1.2 ignores.
+commands].
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class PeerCommandRelay:
             self._send_command(request_id, outgoing, lagging, now)
         elif waited_ms >= _ACK_TIMEOUT_MS:
             for node in outgoing.nodes - outgoing.accepted_by:
-                outgoing.end(node, "does not confirm changes: it is failing, or runs a version before 1.2")
+                outgoing.end(node, "does not confirm changes: it is failing")
             for node in set(outgoing.nodes) if waited_ms >= _RESULT_TIMEOUT_MS else ():
                 outgoing.end(node, f"has not finished within {PEER_RESULT_TIMEOUT_S:.0f} s")
         if not outgoing.nodes:

@@ -20,7 +20,8 @@ from proxy.cluster.frames import ClusterFrame
 from proxy.cluster.link import PeerLink
 from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
-from proxy.errors import BadClusterFrame
+from proxy.errors import BadClusterFrame, UnsupportedPeerVersion
+from proxy.releases import OLDEST_SUPPORTED_VERSION, is_unsupported_version
 from proxy.shm.node_health import INVALID_FILES_KEY, read_health_indicator
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.homes import HomeDirectory
@@ -72,9 +73,12 @@ class FailoverReadiness:
 
     def _on_report_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
         try:
-            self._peer_reports[link.peer_node_id] = NodeReport.model_validate_json(frame.body), now + _REPORT_TTL_MS
+            report = NodeReport.model_validate_json(frame.body)
         except ValidationError:
             raise BadClusterFrame("invalid node report") from None
+        if is_unsupported_version(report.version):
+            raise UnsupportedPeerVersion(report.version)
+        self._peer_reports[link.peer_node_id] = report, now + _REPORT_TTL_MS
 
     def tick(self, now: int, link_faults: dict[int, str]) -> dict[str, Any]:
         """Send this node's report if it is due. Return the `Failover` part of `cluster_status`.
@@ -99,7 +103,7 @@ class FailoverReadiness:
         reports[config.node.id] = self._own_report
         problems = [*self._find_peer_problems(cluster, link_faults, now), *self._find_tag_problems(cluster)]
         if unknown := sorted(reachable.keys() - reports.keys()):
-            reason = "cannot be checked: it is starting, or runs version 1.0"
+            reason = f"cannot be checked: it is starting, or runs a release before {OLDEST_SUPPORTED_VERSION}"
             problems += (ReadinessProblem(ProblemKind.UNCHECKED, node, f"node {node} {reason}") for node in unknown)
         else:
             problems += find_address_problems(self._list_addresses_to_locate(reports, now), reports)

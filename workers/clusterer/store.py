@@ -49,7 +49,7 @@ class ReplicatedTableStore:
         self._ring_positions_of_own_writes: set[int] = set()
 
     def set_tables_excluded_from_replication(self, table_ids: set[int]) -> None:
-        """Set the tables that are not replicated because a peer does not support them.
+        """Set the tables that are not replicated because a peer lacks them.
 
         The given set replaces the previous one.
         """

@@ -25,7 +25,6 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.health_problems import LeaseRank
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.kernel_sockets import is_local_address
-from workers.tables.dialogs import opensips_hash_size
 
 _DELETION_CUTOFF_UPDATE_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
@@ -43,7 +42,7 @@ class SharingTagManager:
         self._log = process_context.log
         self._cluster_state: SharedClusterState = cluster_state
         self._location_table = process_context.tables.location
-        self._dialog_table, self._config = process_context.tables.dialogs, process_context.config
+        self._config = process_context.config
         self._clusters = topology.clusters
         self._virtual_ip_by_tag = process_context.config.cluster.virtual_ips
         self.lease_keeper = LeaseKeeper(topology) if self._virtual_ip_by_tag else None
@@ -236,16 +235,7 @@ class SharingTagManager:
 
         Each cluster computes time limits for deleting expired records and tombstones (deletion
         markers). The limits that keep records longest are published.
-
-        This also selects the dialog ID format, because OpenSIPS-style IDs can be used only while
-        all reachable peers support them.
         """
-        if self._dialog_table is not None:
-            links = [link for cluster in self._clusters.values() for link in cluster.link_by_peer.values()]
-            has_older_peer = any(link.next_hop_node_id and not link.supports_opensips_dialog_ids for link in links)
-            size = 0 if has_older_peer else opensips_hash_size(self._config.dialog)
-            if size != self._dialog_table.opensips_hash_size:
-                self._dialog_table.set_opensips_hash_size(size)
         table_clusters = [cluster for cluster in self._clusters.values() if cluster.settings.all_replicated_table_ids]
         if table_clusters:
             has_excess = has_excess_tombstones(self._location_table)

@@ -22,8 +22,8 @@ from workers.settings.cluster_rules import build_cluster_protocol_settings, gate
 from workers.settings.host_values import family_of
 from workers.settings.replicated_data import (
     OPENSIPS_CAPABILITY_BY_TABLE_ID,
+    OPTIONAL_TABLE_IDS,
     REPLICATED_DATA_KINDS,
-    TABLE_IDS_UNKNOWN_TO_V0_1,
 )
 from workers.settings.value_types import Endpoint
 
@@ -152,8 +152,8 @@ class ClusterTopology:
         )
         settings = replace(
             build_cluster_protocol_settings(config, cluster_settings, peers),
-            tables=tuple(sorted(store.record_codec_by_table_id.keys() - TABLE_IDS_UNKNOWN_TO_V0_1)),
-            optional_tables=tuple(sorted(store.record_codec_by_table_id.keys() & TABLE_IDS_UNKNOWN_TO_V0_1)),
+            tables=tuple(sorted(store.record_codec_by_table_id.keys() - OPTIONAL_TABLE_IDS)),
+            optional_tables=tuple(sorted(store.record_codec_by_table_id.keys() & OPTIONAL_TABLE_IDS)),
             secret_fingerprint=make_secret_fingerprint(self.process_context.secret, cluster_settings.id),
             table_names=OPENSIPS_CAPABILITY_BY_TABLE_ID,
         )

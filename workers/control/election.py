@@ -29,7 +29,7 @@ def find_standing(cluster_status: Mapping[str, Any] | None, tag: str | None) -> 
         return Standing()
     if not cluster_status:
         return Standing(LeaseRank.DENIED, "the clusterer is starting")
-    ranks = cluster_status.get(STATUS_KEY_FOR_LEASE_RANKS, {})  # version 1.2 has none
+    ranks = cluster_status.get(STATUS_KEY_FOR_LEASE_RANKS, {})
     standings = {
         name: Standing(LeaseRank(ranks.get(name, LeaseRank.DENIED if reason else LeaseRank.ELIGIBLE)), reason)
         for name, reason in cluster_status.get(STATUS_KEY_FOR_ADDRESS_OBSTACLES, {}).items()

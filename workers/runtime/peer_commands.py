@@ -40,10 +40,6 @@ class PeerRequest(NamedTuple):
     ends: str = ""
     tag: str = ""  # for `is_for_active_node`: a sharing tag other than the dialogs'
 
-    def encode(self) -> list[Any]:
-        """Return the fields for the clusterer. During an upgrade it may be version 1.2, which accepts four."""
-        return list(self if any(self[4:]) else self[:4])
-
 
 class PeerOutcome(NamedTuple):
     """The end of a request on one peer."""
@@ -68,7 +64,7 @@ def ask_peers(process_context: ChildProcessContext, request: PeerRequest) -> lis
     request_id = secrets.token_hex(16)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
-        message = orjson.dumps([request_id, receiver.getsockname().hex(), request.encode()])
+        message = orjson.dumps([request_id, receiver.getsockname().hex(), list(request)])
         if len(message) > MAX_PEER_MESSAGE_BYTES:
             return [PeerOutcome(0, "the command is too long for the other nodes")]
         timeout_s = _CLUSTERER_DELAY_S + PEER_ACK_TIMEOUT_S + bool(request.method) * PEER_RESULT_TIMEOUT_S

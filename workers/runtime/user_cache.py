@@ -39,7 +39,7 @@ class CacheInvalidationRequest(NamedTuple):
     realm: str
     is_user_deleted: bool  # the user was deleted, not merely changed
     issued_at_ms: int
-    # If set, the node reloads this table instead. Older versions clear their credential cache.
+    # If set, the node reloads this table instead.
     table_to_reload: str = ""
 
 

@@ -26,8 +26,8 @@ def refresh_caches_in_all_workers(process_context: ChildProcessContext, message:
     `domain` and `address`.
 
     A timeout is not an error, because a worker that does not confirm gets the data anyway. If the
-    worker is being replaced, its replacement loads the data at startup. If it runs an older program
-    version, its periodic check finds the data before the timeout.
+    worker is being replaced, its replacement loads the data at startup. Otherwise its periodic
+    check finds the data.
     """
     waiting = set(process_context.tables.worker_table.active_slots())
     deadline = time.monotonic() + _WORKER_CONFIRMATION_TIMEOUT_S

@@ -5,6 +5,7 @@ Other commands accept them, so that such a node can still be backed up, restored
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -29,6 +30,7 @@ _RANDOM_VALUE: Final = "the output of `openssl rand -hex 32`"
 def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     """Yield the path of each mistaken setting, with a message that names the remedy."""
     yield from _find_published_secrets(config)
+    yield from _find_legacy_secret(config)
     yield from _find_ignored_policy(config)
     yield from _find_ambiguous_sharing_tag(config)
     yield from _find_unreplicated_users(config)
@@ -55,6 +57,14 @@ def _find_published_secrets(config: Config) -> Iterator[SettingProblem]:
     if config.webhook.secret == PUBLIC_EXAMPLE_WEBHOOK_SECRET:
         remedy = "replace it with the output of `echo whsec_$(openssl rand -base64 32)`"
         yield ("webhook", "secret"), f"[webhook] secret is a published example, so anyone can forge events: {remedy}"
+
+
+def _find_legacy_secret(config: Config) -> Iterator[SettingProblem]:
+    """Find the file with which release 1.4 overrides `[node] secret`. Peers would reject a node that drops it alone."""
+    file = config.node.runtime_dir / "legacy-secret"
+    if config.cluster.is_clustering_enabled and os.path.exists(file):
+        remedy = "stop all nodes, delete that file on each, and start them"
+        yield ("node", "secret"), f"[node] secret is overridden by {file}, which is no longer supported: {remedy}"
 
 
 def is_bundled_policy(file: Path) -> bool:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from workers.settings.dependencies import GATEWAY, GATEWAY_SET, POLICY_REQUIREMENTS, REQUIREMENTS, SCRIPT_TABLE
 from workers.settings.value_types import SettingsSection
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config
-
-# Copies of the sample configuration of a released version still have these values.
-_FORMER_DEFAULTS: Final = (("answer_bytes", 16_384),)
 
 
 def find_ineffective_settings(config: Config) -> Iterator[str]:
@@ -49,6 +46,6 @@ def _sections(config: Config) -> Iterator[tuple[str, str, SettingsSection]]:
 
 def _is_changed(section: SettingsSection, name: str) -> bool:
     """Return True if the file sets a value other than the default. The sample configuration lists all defaults."""
-    if name not in section.model_fields_set or (name, getattr(section, name)) in _FORMER_DEFAULTS:
+    if name not in section.model_fields_set:
         return False
     return bool(getattr(section, name) != type(section).model_fields[name].get_default(call_default_factory=True))

@@ -1,10 +1,9 @@
 """Settings for the node's identity, listeners, worker processes, log and metrics."""
 
 import re
-from collections.abc import Callable
 from itertools import chain
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, StrictStr, ValidationInfo, model_validator
 
@@ -80,21 +79,6 @@ class NodeSettings(SettingsSection):
     nodes; others get 403. Set it to false if a firewall or the policy restricts access, or if
     a backend authenticates the phones.
     """
-
-    _secret_reference: str = ""
-
-    @property
-    def secret_reference(self) -> str:
-        """The `env:NAME` or `file:NAME` from which `secret` was read; empty if it was not read from anywhere."""
-        return self._secret_reference
-
-    @model_validator(mode="wrap")
-    @classmethod
-    def _store_secret_reference(cls, data: Any, validate: Callable[[Any], Self]) -> Self:
-        node = validate(data)
-        if isinstance(data, dict) and data.get("secret") != node.secret:
-            node._secret_reference = data["secret"]
-        return node
 
 
 class ListenSettings(SettingsSection):

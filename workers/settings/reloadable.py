@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any, Final
 
 from workers.settings.declaration import RELOADABLE
-from workers.settings.node_secret import find_secret_in_use, is_legacy_secret
 from workers.settings.sections import Config
 from workers.settings.value_types import SettingsSection
 
@@ -39,7 +38,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
         section: getattr(config, section).model_dump(mode="json", exclude=reloadable)
         for section, reloadable in RELOADABLE_SETTINGS.items()
     }
-    values["node"]["secret"] = find_secret_in_use(config.node)
+    values["node"]["secret"] = config.node.secret
     values["node"][_DEFAULTS_VERSION_KEY] = 2
     # Nodes can join any cluster, but whether it has `homes` determines the size of a table.
     clusters = zip(
@@ -75,15 +74,13 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
     now = restart_only_settings(config)
     if config.control.api_tokens and old.get("control", {}).get("api_token"):
         del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
-    if is_legacy_secret(config.node, old.get("node", {}).get("secret")):
-        del now["node"]["secret"]
     if now["node"].pop(_DEFAULTS_VERSION_KEY) != old.get("node", {}).get(_DEFAULTS_VERSION_KEY):
         for (section, name), former_default in _FORMER_DEFAULTS.items():
             is_omitted = name not in getattr(config, section).model_fields_set
             if is_omitted and old.get(section, {}).get(name) == former_default:
                 del now[section][name]
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
-    old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, tables)  # version 0.1.0 has no tables
+    old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, {})
     names = sorted(tables.keys() | old_tables.keys())
     # A table with the default capacity of release 1.4 keeps that until the next restart.
     pairs = {name: (old_tables.get(name, 0), tables.get(name, 0)) for name in names}

@@ -99,8 +99,8 @@ class ReplicatedDataKind:
     is_replicated_by_default: Callable[[ReplicationConfig], bool]
     table_id: int = 0  # table id in the change ring and in frames; never reused
     counter_type_on_wire: int = 0  # counter type in frames
-    # added after 0.1.0, so it must be hidden from 0.1.0 nodes
-    is_newer_than_release_0_1: bool = False
+    # If a peer lacks this table, the nodes still replicate the others.
+    is_optional: bool = False
 
 
 REPLICATED_DATA_KINDS: Final = (
@@ -119,21 +119,21 @@ REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
         *(CLUSTER_CONTENTS_SUBSCRIPTIONS, "presence", _tracks_dialogs),
         table_id=table_ids.SUBSCRIPTIONS_TABLE_ID,
-        is_newer_than_release_0_1=True,
+        is_optional=True,
     ),
     ReplicatedDataKind(
         CLUSTER_CONTENTS_STORED_REQUESTS,
         "push-call-repl",
         _has_stored_requests,
         table_id=table_ids.STORED_REQUESTS_TABLE_ID,
-        is_newer_than_release_0_1=True,
+        is_optional=True,
     ),
     ReplicatedDataKind(
         CLUSTER_CONTENTS_SCRIPT_TABLES,
         "htable-repl",
         _has_key_value_tables,
         table_id=table_ids.SCRIPT_TABLES_TABLE_ID,
-        is_newer_than_release_0_1=True,
+        is_optional=True,
     ),
     ReplicatedDataKind(
         CLUSTER_CONTENTS_DIALOG_PROFILES,
@@ -148,9 +148,7 @@ REPLICATED_DATA_KINDS: Final = (
         counter_type_on_wire=COUNT_KIND_RATE_LIMIT,
     ),
 )
-TABLE_IDS_UNKNOWN_TO_V0_1: Final = frozenset(
-    each.table_id for each in REPLICATED_DATA_KINDS if each.is_newer_than_release_0_1
-)
+OPTIONAL_TABLE_IDS: Final = frozenset(each.table_id for each in REPLICATED_DATA_KINDS if each.is_optional)
 OPENSIPS_CAPABILITY_BY_TABLE_ID: Final = {
     each.table_id: each.opensips_capability_name for each in REPLICATED_DATA_KINDS if each.table_id
 }

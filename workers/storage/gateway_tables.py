@@ -250,10 +250,10 @@ def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any,
     """Convert a gateway or carrier to a plain tuple, for storing it in the routing snapshot.
 
     The snapshot is the file from which all processes read the routing data. A gateway's tuple has
-    only the fields that older program versions know.
+    only its positional fields.
     """
     return (
-        gateway_or_carrier.fields_known_to_old_versions
+        gateway_or_carrier.positional_fields
         if isinstance(gateway_or_carrier, GatewayEntry)
         else tuple(gateway_or_carrier)
     )

@@ -552,7 +552,7 @@ class StorageProcess:
                     "policy": self.database_set.failover_policy,
                     "loaded": self.database_set.are_tables_loaded(set(self.write_interval_s_by_table)),
                     "loading": is_loading,
-                    "lists": True,  # this version supports all list queries of workers
+                    "lists": True,  # without it, workers of release 1.4 would not wait for the dial plan
                     "away": any(group.is_down for group in self.database_set.failover_groups),
                     "tables": sorted(self.database_set.loaded_tables),
                     "flushes": self.flush_count,

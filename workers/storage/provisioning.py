@@ -44,7 +44,7 @@ _MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 # the interval is at least this multiple of the shorter of the last two scans, because one may have found an import
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
 _DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
-_ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer of version 1.3 never announces those tables
+_ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer that has no added tables announces none
 _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 # delay before querying a peer again that had nothing new
 _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0

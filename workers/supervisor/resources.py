@@ -27,7 +27,6 @@ from workers.runtime.logs import Log, LoggerSettings, LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
 from workers.runtime.task_channel import open_descriptor_queue
-from workers.settings.node_secret import discard_legacy_secret
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
@@ -138,8 +137,6 @@ class SupervisorResources:
         script = compile_script(config.routing.script)
         prepare_runtime_dir(config.node.runtime_dir)
         lock_fd = lock_runtime_dir(config.node.runtime_dir)
-        if not config.cluster.is_clustering_enabled:  # peers would reject a node that switches alone
-            discard_legacy_secret(config.node)
         groups = _open_reuseport_socket_groups(config, log, systemd_fds)
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)

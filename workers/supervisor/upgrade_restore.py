@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
+from proxy.releases import is_unsupported_version
+from proxy.shm.process_table import ProcessTable
 from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
-from workers.settings.node_secret import keep_legacy_secret
 from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
@@ -27,7 +28,6 @@ from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, WorkerGen
 from workers.supervisor.sockets import ReuseportSocketGroup, adopt_inherited_socket_group
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import (
-    COUNTER_NAMES_IN_V0_1,
     IPC_VERSION,
     UPGRADE_STATE_FORMAT_VERSION,
     LiveUpgradeHistory,
@@ -95,7 +95,6 @@ def build_upgrade_state(
         rollback_reason="",
         is_reload_pending=is_reload_pending,
         settings=restart_only_settings(resources.config),
-        counters=COUNTER_NAMES_IN_V0_1,
         revision_number=resources.config_reload_state.committed_revision_number,
         nice=resources.child_nice_value,
         lock_fd=resources.runtime_dir_lock_fd,
@@ -124,10 +123,11 @@ def adopt_inherited_resources(
     upgrade_state.check_compatibility()
     if differences := restart_required_errors(upgrade_state.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
-    keep_legacy_secret(config.node, upgrade_state.settings.get("node", {}).get("secret"))
     log_output = _restore_log_pipe_and_sink(config, upgrade_state)
     log = log_output.create_supervisor_log()
     reload_state, script = _adopt_config_revision(config, upgrade_state)
+    tables = inherit_tables(upgrade_state.files, TableSetupContext(directory, config, log))
+    _check_worker_versions(upgrade_state, tables.process_table)
     return SupervisorResources(
         config=config,
         log_output=log_output,
@@ -139,7 +139,7 @@ def adopt_inherited_resources(
         clusterer_mailbox=_restore_ipc_mailbox(upgrade_state, _STATE_KEY_FOR_CLUSTERER_MAILBOX),
         stream_tables=_restore_tcp_listeners_and_tables(config, upgrade_state),
         eventfds_of_change_readers=list(upgrade_state.eventfds[_STATE_KEY_FOR_CHANGE_READER_EVENTFDS]),
-        tables=inherit_tables(upgrade_state.files, TableSetupContext(directory, config, log)),
+        tables=tables,
         node_secret=load_or_create_node_secret(config),
         supervisor_liveness_pipe=upgrade_state.pipes["life"],
         child_nice_value=upgrade_state.nice,
@@ -149,6 +149,17 @@ def adopt_inherited_resources(
         systemd_notifier=systemd_notifier,
         live_upgrade_history=LiveUpgradeHistory.from_upgrade_state(upgrade_state),
     )
+
+
+def _check_worker_versions(upgrade_state: UpgradeState, process_table: ProcessTable) -> None:
+    """Raise `SipherdError` while an earlier upgrade has left a worker of an unsupported release running."""
+    for child in upgrade_state.children:
+        if (
+            child.generation
+            and child.pid
+            and is_unsupported_version(version := process_table.read_row(child.row).program_version)
+        ):
+            raise SipherdError(f"a worker of sipherd {version} is still finishing its calls: wait until it has exited")
 
 
 def _adopt_config_revision(config: Config, upgrade_state: UpgradeState) -> tuple[ConfigReloadCoordinator, bytes]:

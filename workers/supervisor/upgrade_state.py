@@ -16,7 +16,7 @@ from typing import Annotated, Any, Final, NoReturn
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
 from proxy.errors import SipherdError
-from proxy.limits import counters
+from proxy.releases import describe_unsupported_version, is_unsupported_version
 from workers.supervisor.slots import WorkerGenerationState
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
 from workers.system import priority
@@ -28,15 +28,12 @@ UPGRADE_STATE_FORMAT_VERSION: Final = 1
 # queries, mailboxes. Increment it when old and new processes would be incompatible.
 IPC_VERSION: Final = 2
 _MAX_STATE_BYTES: Final = 64 << 20
-# The counters of version 0.1.0. A version refuses to take over if the state names a counter that it
-# lacks.
-COUNTER_NAMES_IN_V0_1: Final = counters.COUNTER_NAMES[:163]
 
 
 class UpgradeStateBase(BaseModel):
     """Base class for the parts of the upgrade state.
 
-    A field's alias is its name in the JSON that released versions read and write.
+    A field's alias is its name in the JSON that release 1.4 reads and writes.
     """
 
     model_config = ConfigDict(
@@ -153,7 +150,7 @@ class UpgradeState(UpgradeStateBase):
     rollback_reason: Annotated[str, Field(alias="failed")]
     is_reload_pending: Annotated[bool, Field(alias="reload_asked")]
     settings: dict[str, dict[str, Any]] = Field(repr=False)
-    counters: tuple[str, ...]
+    counters: tuple[str, ...] = ()  # unused, but release 1.4 requires the field
     revision_number: Annotated[int, Field(alias="edition")]
     nice: int
     lock_fd: Annotated[int, Field(alias="lock")]
@@ -167,7 +164,7 @@ class UpgradeState(UpgradeStateBase):
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
 
     def to_json(self) -> str:
-        """Serialize the upgrade state to JSON, using the field names that all released versions understand."""
+        """Serialize the upgrade state to JSON, using the field names that release 1.4 understands."""
         return self.model_dump_json(by_alias=True)
 
     def fds_to_keep_open(self) -> dict[str, list[int]]:
@@ -189,16 +186,16 @@ class UpgradeState(UpgradeStateBase):
     def check_compatibility(self) -> None:
         """Check that this program version can take over from the one that wrote this upgrade state.
 
-        Raise `SipherdError` if the state format, the inter-process protocol or the counters are
+        Raise `SipherdError` if that version is too old, or its state format or inter-process protocol is
         incompatible. Also raise it if an inherited file descriptor is listed twice or has the wrong
         type.
         """
+        if self.rollback_target is not None and is_unsupported_version(version := self.rollback_target.command.version):
+            raise SipherdError(f"the server {describe_unsupported_version(version)}")
         if (self.format_version, self.ipc_version) != (UPGRADE_STATE_FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
                 "the running version uses a different inter-process protocol: restart the server instead"
             )
-        if self.counters != counters.COUNTER_NAMES[: len(self.counters)]:
-            raise SipherdError("the running version has incompatible counters: restart the server instead")
         fds_by_type = self.fds_to_keep_open()
         all_fds = [*chain(*fds_by_type.values())]
         if len(set(all_fds)) != len(all_fds):
@@ -285,7 +282,7 @@ def build_rollback_state(state: UpgradeState, received_state: UpgradeState, reas
     `state` is the current state, and `received_state` is the state that the previous version passed
     to this one. `reason` says why the upgrade failed.
 
-    The result contains only what the previous version supports: its settings and counters, and its
+    The result contains only what the previous version supports: its settings, and its
     kinds of child process and eventfd.
     """
     previous = received_state.rollback_target
@@ -298,7 +295,6 @@ def build_rollback_state(state: UpgradeState, received_state: UpgradeState, reas
             "restored_program": previous,
             "rollback_reason": reason,
             "settings": received_state.settings,
-            "counters": received_state.counters,
             "eventfds": {name: state.eventfds[name] for name in received_state.eventfds},
             "streams": state.streams if received_state.streams else {},
             "children": tuple(child for child in state.children if child.role in roles),

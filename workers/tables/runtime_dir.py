@@ -138,10 +138,8 @@ def load_or_create_node_secret(config: Config) -> bytes:
     """
     from hashlib import blake2b  # imported late, so that control clients start faster
 
-    from workers.settings.node_secret import find_secret_in_use
-
-    if (text := find_secret_in_use(config.node)) is not None:
-        return blake2b(text.encode(), digest_size=32).digest()
+    if config.node.secret is not None:
+        return blake2b(config.node.secret.encode(), digest_size=32).digest()
     path = config.node.runtime_dir / NODE_SECRET_FILE
     try:
         stored = path.read_bytes()

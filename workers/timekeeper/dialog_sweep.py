@@ -32,7 +32,7 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.limits import counters
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch, encode_keys
+from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch, encode_keys, worker_index_for_call
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
@@ -86,14 +86,11 @@ class DialogExpirySweep(DialogSweep):
 
     def _report_routine_dialogs(self) -> None:
         """Send each worker one message with its dialogs whose pings or media releases are due."""
-        dialogs, self._routine_dialogs, tables = self._routine_dialogs, [], self._process_context.tables
-        if tables.worker_table.draining_slots():  # they may be of version 1.1, which lacks that message
-            for dialog in dialogs:
-                self._timer_messages.add(dialog.call_id, dialog.key)
-            return
-        shards, keys_by_worker = tables.worker_by_call_id_shard, defaultdict(list)
-        for dialog in dialogs:
-            keys_by_worker[shards.owning_worker(hash_call_id(dialog.call_id))].append(dialog.key)
+        keys_by_worker = defaultdict(list)
+        for dialog in self._routine_dialogs:
+            worker = worker_index_for_call(self._process_context, hash_call_id(dialog.call_id))
+            keys_by_worker[worker].append(dialog.key)
+        self._routine_dialogs = []
         for worker, keys in keys_by_worker.items():
             self._routine_messages.add_for_worker(worker, encode_keys(keys))
         self._routine_messages.wake_workers()

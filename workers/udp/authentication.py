@@ -138,17 +138,8 @@ class AuthDataLoader:
         status = orjson.loads(self.process_context.tables.storage_status.read() or b"{}")
         if all(database["state"] == "down" for database in status.get("databases", ())):
             return bool(status)
-        # The storage process of version 0.1.0, replaced after the workers in an upgrade, does not
-        # report hashes.
-        has_checked_hashes = self.are_digest_algorithms_known or "away" not in status
-        # It does not support the dialplan query either.
-        supported_lists = {
-            DOMAIN_CACHED_TABLE_ID,
-            ADDRESS_CACHED_TABLE_ID,
-            *(QUERY_KIND_BY_CACHED_TABLE_ID if "lists" in status else ()),
-        }
-        versions = [self.applied_version_by_table[list_id] for list_id in supported_lists]
-        return has_checked_hashes and all(versions) and bool(status["loaded"] or status.get("loading"))
+        has_lists = all(self.applied_version_by_table[list_id] for list_id in QUERY_KIND_BY_CACHED_TABLE_ID)
+        return self.are_digest_algorithms_known and has_lists and bool(status["loaded"] or status.get("loading"))
 
     def query_digest_algorithms(self) -> None:
         """Query the database for the digest algorithms for which subscribers have stored password hashes.

@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 from proxy.core.call_jobs import JobRunner
 from proxy.features.recording.messages import encode_step_request
-from proxy.features.recording.recorded_call import list_conversation
 from proxy.features.recording.recordings import Recordings
-from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.internal_messages import InternalMessage, send_internal_message, worker_index_for_call
 
@@ -29,14 +27,9 @@ class JobHandover:
         self._context = process_context
         self._worker_table = process_context.tables.worker_table
         self._runner = worker.features[JobRunner]
-        self._recordings = worker.features[Recordings]
-        self.serving_since_ms = 0
         self._is_replaced = False
-        self._keys_with_older_release: set[bytes] = set()  # cleared when its workers have exited
         self._runner.owns_call = self.owns_call
-        self._recordings.send_step_request = self._send_step_request_to_owner
-        if process_context.listener_ids_by_draining_worker:
-            self._recordings.pass_to_older_release = self._pass_to_older_release
+        worker.features[Recordings].send_step_request = self._send_step_request_to_owner
         self._worker_table.announce_job_handover(process_context.index)
 
     def owns_call(self, dialog_key: bytes) -> bool:
@@ -69,30 +62,5 @@ class JobHandover:
                 job.hand_over()
 
     def _send_step_request_to_owner(self, key: bytes) -> None:
-        self._send_step_request(worker_index_for_call(self._context, _hash_key(key)), key)
-
-    def _send_step_request(self, worker_index: int, key: bytes) -> None:
+        worker_index = worker_index_for_call(self._context, _hash_key(key))
         send_internal_message(self._context, worker_index, InternalMessage.RECORDING_STEP, encode_step_request(key))
-
-    # -- after an upgrade from release 1.3 or earlier ---------------------------------------------
-
-    def _pass_to_older_release(self, key: bytes) -> bool:
-        """Pass a recording's step to the worker of an older release that has its job. Return False if none has.
-
-        Such a worker cannot be told to give a job up. It also starts one for each call that is bridged to its calls.
-        """
-        table = self._worker_table
-        older_slots = [slot for slot in table.draining_slots() if not table.hands_over_jobs(slot)]
-        if not older_slots:
-            self._keys_with_older_release.clear()
-            return False
-        slots = table.list_generation_slots(max(map(table.generation, older_slots)))
-        former_owner = slots[_hash_key(key) % SHARD_COUNT % len(slots)]  # as in `distribute_shards`
-        tracker = self._recordings.legs.tracker
-        call = tracker.get_dialog(key) if former_owner in older_slots else None
-        calls = [] if call is None else list_conversation(tracker, call)
-        if not any(x.created_ms < self.serving_since_ms or x.key in self._keys_with_older_release for x in calls):
-            return False
-        self._keys_with_older_release.update(each.key for each in calls)
-        self._send_step_request(former_owner, key)
-        return True

@@ -153,8 +153,6 @@ class WorkerLifecycle:
             self.worker_table.last_kernel_drop_count(self.worker_index)
         )
         self.worker_table.set_socket_drop_baseline(self.worker_index, drop_baseline)
-        if self.job_handover is not None:
-            self.job_handover.serving_since_ms = self.worker.wall_ms
         self.worker_table.report_phase(self.worker_index, WorkerPhase.SERVING)
 
     def _set_sockets_to_read(self, sockets: list[Any]) -> None:

@@ -26,7 +26,7 @@ says how the nodes reach them: as in the tutorial, or over tcp.
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
 cluster, and then completes a rolling upgrade. The nodes then run the basic provider policy, and no call is
-forwarded. Version 1.0.0 needs `--relays none`.
+forwarded.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """

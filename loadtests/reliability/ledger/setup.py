@@ -59,13 +59,12 @@ def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: boo
     replicated. `is_anycast` selects anycast instead of active/standby.
     """
     server, cluster = read_code_blocks("toml")
-    dialog = f'enabled = true\ncdr_file = "{directory / CDR_FILE}"\n'  # released versions need `enabled`
+    dialog = f'enabled = true\ncdr_file = "{directory / CDR_FILE}"\n'  # release 1.4 needs `enabled`
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'
     peer = 3 - node
     secure = [("shared_key = .*", f'peer_keys = {{ {peer} = "{peer_key}" }}')]
     insecure = [("key_file = .*\nshared_key = .*", "insecure = true"), ("provisioned = .*", "provisioned = false")]
-    # version 1.0.0 must be able to read the result
     nodes = f'bind = "tcp://{NODE_IPS[node]}:5555"\npeers = {{ {peer} = "tcp://{NODE_IPS[peer]}:5555" }}'
     return replace_patterns(
         server,

@@ -19,9 +19,9 @@ class Package:
 
     def read_page(self, page: str) -> str:
         """Return a page of the package's manual."""
-        paths = f"/doc/sipherd/docs/{page}", f"/doc/sipherd/{page}"  # the second until release 1.2.0
+        path = f"/doc/sipherd/docs/{page}"
         with ZipFile(next(self._directory.rglob("sipherd-*.whl"))) as wheel:
-            return wheel.read(next(name for name in wheel.namelist() if name.endswith(paths))).decode()
+            return wheel.read(next(name for name in wheel.namelist() if name.endswith(path))).decode()
 
     def build_next_revision(self, target: Path) -> None:
         """Write the same package with a higher revision than any before, which installs into a new directory."""

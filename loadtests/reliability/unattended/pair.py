@@ -81,24 +81,14 @@ class MachinePair:
     def follow_tutorial(self) -> None:
         """Set up both machines."""
         page, first, second = self.package.read_page("provider.md"), self.add_machine(1), self.add_machine(2)
-        has_manual_relay = "sipherd setup" not in page  # until release 1.3
-        if not has_manual_relay:
-            second.run("rm sipherd_*.deb")  # the tutorial copies it
+        second.run("rm sipherd_*.deb")  # the tutorial copies it
         self.follow_manual(first, "provider.md", "Install")
         first.run("cat >sipherd.toml", find_code_block(page, "toml"))
-        if "`routing.py`:" in page:  # until release 1.3, the tutorial printed its policy
-            first.run("cat >routing.py", find_code_block(page, "python"))
         self.follow_manual(first, "provider.md", "Configure")
-        if has_manual_relay:
-            self.follow_manual(first, "provider.md", "Anchor the media")
-            self._configure_rtpengine(first)
         self.follow_manual(first, "provider.md", "Start")
         self.follow_manual(first, "provider.md", "Form the cluster")
         self.follow_manual(second, "provider.md", "Install the standby")
-        if has_manual_relay:
-            self._configure_rtpengine(second)
-        else:
-            self.follow_manual(second, "provider.md", "Check the pair")
+        self.follow_manual(second, "provider.md", "Check the pair")
 
     def add_users(self, users: int) -> None:
         """Add `users` subscribers to a new pair, and wait until it is ready."""
@@ -108,13 +98,6 @@ class MachinePair:
         self.wait_until_ready()
         for machine in self.machines.values():
             machine.run("sync --file-system /")  # the operator's own edits are older than the first power cut
-
-    def _configure_rtpengine(self, machine: BootedMachine) -> None:
-        """Do what the tutorial of release 1.3 describes in words."""
-        for name, value in (("interface", NODE_IPS[machine.node]), ("listen-ng", "127.0.0.1:2223")):
-            machine.run(f"sed -i '0,/^{name} = .*/s//{name} = {value}/' /etc/rtpengine/rtpengine.conf")
-        self.follow_manual(machine, "media.md", "Restarting a relay")
-        machine.run("systemctl restart rtpengine-daemon")
 
     def find_problems(self) -> list[str]:
         """Return why the pair is not ready for a failover, according to both nodes and their systemd."""

@@ -20,10 +20,8 @@ _NEW_CERTIFICATE: Final = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 90 -subj /CN=example.com "
     "-keyout tls.key -out tls.crt"
 )
-# Version 1.2's set-up commands leave each node's former files as NAME.old. Like other backups, they are not shared.
 _LIST_FILES: Final = (
-    "find /etc/sipherd -type f ! -name node.id ! -name '*.pyc' ! -name '*.old' "
-    "-printf '%m %u %g ' -exec md5sum {} ';' | sort"
+    "find /etc/sipherd -type f ! -name node.id ! -name '*.pyc' -printf '%m %u %g ' -exec md5sum {} ';' | sort"
 )
 
 

@@ -3,11 +3,10 @@
     u64  the sender's monotonic clock
     u64  that field of the last LEASE frame that the sender has received from the recipient; 0 if there is none
     u8   flags: 1 this frame responds to one, 2 available, 4 the witness is unreachable, 8 unused
-    u8, u32, u32  the first claim's link report as version 1.2 reads it: the reach, or the expected reach if nothing
-         responds; and the two ages, which are all ones if nothing responds
+    9 bytes  unused
     u8   number of claims; each: u64 tag epoch, u64 milliseconds held, u16 vote, u8 role, u8 name length, name
-    since version 1.3, for each claim: u8 reach, u8 expected reach, u32 response age, u32 reach age, u8 address flags
-    since version 1.4, for each claim: u16 successor
+    for each claim: u8 reach, u8 expected reach, u32 response age, u32 reach age, u8 address flags, u32 time connected
+    for each claim: u16 successor
 
 Later versions may append fields.
 """
@@ -18,11 +17,11 @@ from enum import IntEnum, IntFlag
 from struct import Struct, error
 from typing import Final, NamedTuple
 
-from proxy.errors import BadClusterFrame
+from proxy.errors import BadClusterFrame, UnsupportedPeerVersion
 
 _NO_RESPONSE: Final = 0xFFFF_FFFF
 _BEST_KNOWN_REACH: Final = 2
-_HEADER: Final = Struct("<QQBBIIB")
+_HEADER: Final = Struct("<QQB9xB")
 _CLAIM: Final = Struct("<QQHBB")
 _LINK_REPORT: Final = Struct("<BBIIBI")
 _SUCCESSOR: Final = Struct("<H")
@@ -85,7 +84,7 @@ class LeaseMessage(NamedTuple):
     claims: dict[str, Claim]
     is_response: bool = False
     is_available: bool = True  # False in maintenance, and while the server stops
-    has_lost_witness: bool = False  # only version 1.2 reads this
+    has_lost_witness: bool = False
 
     def encode(self) -> bytes:
         """Serialize the message into the body of a frame."""
@@ -96,8 +95,7 @@ class LeaseMessage(NamedTuple):
         }
         flags = sum(bit for bit in is_set if is_set[bit])
         links = [_limit_ages(claim.link) for claim in self.claims.values()]
-        first_link = _to_header_fields(links[0] if links else LinkReport())
-        parts = [_HEADER.pack(self.sent_at, self.echoed_sent_at, flags, *first_link, len(self.claims))]
+        parts = [_HEADER.pack(self.sent_at, self.echoed_sent_at, flags, len(self.claims))]
         for name, claim in self.claims.items():
             parts += _CLAIM.pack(claim.epoch, claim.held_ms, claim.vote, claim.role, len(name)), name.encode()
         parts += (_LINK_REPORT.pack(*link) for link in links)
@@ -108,33 +106,31 @@ class LeaseMessage(NamedTuple):
     def decode(cls, body: bytes) -> LeaseMessage:
         """Parse the body of a frame; raise `BadClusterFrame` if it is truncated."""
         try:
-            sent_at, echoed_sent_at, flags, *link_fields, count = _HEADER.unpack_from(body)
-            claims = _decode_claims(body, count, _from_header_fields(*link_fields))
+            sent_at, echoed_sent_at, flags, count = _HEADER.unpack_from(body)
+            claims = _decode_claims(body, count)
         except error:
             raise BadClusterFrame("truncated lease message") from None
         booleans = [bool(flags & bit) for bit in (_IS_RESPONSE, _IS_AVAILABLE, _HAS_LOST_WITNESS)]
         return cls(sent_at, echoed_sent_at, claims, *booleans)
 
 
-def _decode_claims(body: bytes, count: int, header_link: LinkReport) -> dict[str, Claim]:
+def _decode_claims(body: bytes, count: int) -> dict[str, Claim]:
     claims = {}
     offset = _HEADER.size
     for _ in range(count):
         epoch, held_ms, vote, role, length = _CLAIM.unpack_from(body, offset)
         offset += _CLAIM.size + length
-        claims[body[offset - length : offset].decode("ascii", "replace")] = Claim(
-            role, vote, held_ms, epoch, header_link
-        )
+        claims[body[offset - length : offset].decode("ascii", "replace")] = Claim(role, vote, held_ms, epoch)
     if offset > len(body):
         raise error("truncated name")
-    if offset == len(body):  # from version 1.2
-        return claims
+    if claims and offset == len(body):
+        raise UnsupportedPeerVersion("1.2")
     for name in claims:
         link = LinkReport(*_LINK_REPORT.unpack_from(body, offset))
         claims[name] = claims[name]._replace(link=link._replace(reach=min(link.reach, _BEST_KNOWN_REACH)))
         offset += _LINK_REPORT.size
-    if offset == len(body):  # from version 1.3
-        return claims
+    if claims and offset == len(body):
+        raise UnsupportedPeerVersion("1.3")
     for name in claims:
         claims[name] = claims[name]._replace(successor=_SUCCESSOR.unpack_from(body, offset)[0])
         offset += _SUCCESSOR.size
@@ -147,16 +143,3 @@ def _limit_ages(link: LinkReport) -> LinkReport:
         reach_age_ms=min(link.reach_age_ms, _NO_RESPONSE - 1),
         connected_ms=min(link.connected_ms, _NO_RESPONSE - 1),
     )
-
-
-def _to_header_fields(link: LinkReport) -> tuple[int, int, int]:
-    if not link.reach:
-        return link.expected, _NO_RESPONSE, _NO_RESPONSE
-    return link.reach, link.response_age_ms, link.reach_age_ms
-
-
-def _from_header_fields(reach: int, response_age_ms: int, reach_age_ms: int) -> LinkReport:
-    reach = min(reach, _BEST_KNOWN_REACH)
-    if reach_age_ms == _NO_RESPONSE:
-        return LinkReport(expected=reach)
-    return LinkReport(reach, reach, response_age_ms, reach_age_ms, connected_ms=reach_age_ms)

@@ -25,11 +25,6 @@ from proxy.sip.message import Message, parse
 from proxy.sip.uri import Uri, parse_uri, uri_with
 
 _TARGET_INVITE_CSEQ: Final = 1  # can start at 1 because the From tag is new
-# Only for nodes of 1.1, which cannot continue a transfer whose state has no REFER.
-_PLACEHOLDER_REFER: Final = (
-    b"REFER %b SIP/2.0\r\nVia: SIP/2.0/UDP invalid;branch=z9hG4bK%b\r\nFrom: <sip:invalid>;tag=%b\r\n"
-    b"To: %b\r\nCall-ID: %b\r\nCSeq: 1 REFER\r\n\r\n"
-)
 VISUAL_SEPARATORS: Final = b"-.()"  # RFC 3966 §5.1.1
 
 
@@ -239,8 +234,7 @@ def make_server_initiated_transfer(
     state = TransferState(STEP_CALLING_TARGET, suppress_notify=1, control_command=command, target=target)
     state.callee_tag, state.transferor_is_caller = transferor.callee_tag, int(transferor.is_caller)
     state.target_call_key = derive_dialog_key_for_new_call(transferor.dialog_key, token)
-    state.transferee_name, call_id = transferee_name, transferor.dialog_key.partition(b"\0")[0]
-    state.refer_request = _PLACEHOLDER_REFER % (target, token, token, transferee_name or b"<sip:invalid>", call_id)
+    state.transferee_name = transferee_name
     return state
 
 

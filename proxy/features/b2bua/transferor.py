@@ -18,7 +18,7 @@ from proxy.dialog.legs.local_requests import HeadersAndBody
 from proxy.dialog.legs.pending_byes import pending_bye_flag
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.timer_negotiation import store_session_timers
-from proxy.features.b2bua.refer import build_refer_notify_headers_and_body
+from proxy.features.b2bua.refer import build_refer_notify_headers_and_body, transfer_seed
 from proxy.features.b2bua.stored_transfer import PersistentTransfer
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.music_on_hold import start_music
@@ -68,13 +68,14 @@ class TransferorDialog(PersistentTransfer):
 
     def send_bye_before_transfer_completes(self, state: TransferState) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
+        key = self.dialog_key
 
         def on_done() -> None:
             _, current_state = self.load_dialog_and_state()
-            if current_state is not None and current_state.refer_request == state.refer_request:
+            if current_state is not None and transfer_seed(key, current_state) == transfer_seed(key, state):
                 self.on_transferor_hung_up()  # otherwise another transfer has started meanwhile
 
-        self.leg(state.transferor_endpoint(self.dialog_key)).release(on_done)
+        self.leg(state.transferor_endpoint(key)).release(on_done)
 
     def on_transferor_hung_up(self) -> None:
         """Record that the transferor has hung up during the transfer, which continues without it.

@@ -11,7 +11,6 @@ from proxy.dialog.legs.route_set import extract_route_set_to_caller, remote_targ
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.access.actor import may
 from proxy.features.access.permissions import Action
-from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
@@ -58,9 +57,8 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         existing = subscriptions.find_subscription(aor, instance) if aor else None
     if message.to_tag:
         is_known = existing is not None and _matches_subscription(message, existing, wall)
-        status = 0 if is_known and existing is not None and await _is_admitted(request, aor, existing) else 481
-        if request.final_status or request.dropped:
-            return True
+        is_admitted = existing is not None and subscription_fields.ADMITTED_FIELD in existing.optional_fields
+        status = 0 if is_known and is_admitted else 481
     elif not allow_anyone and not may(request, Action.MONITOR, aor or domain):
         status = 403
     else:
@@ -81,17 +79,6 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
     contact = b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)
     request.reply(200, headers=b"Expires: %d\r\n" % seconds + contact)
     return True
-
-
-async def _is_admitted(request: ProxyRequest, aor: bytes, subscription: Binding) -> bool:
-    """Return True if a subscription may be refreshed. One from an earlier version must first prove its tenant."""
-    worker = request.worker
-    if subscription_fields.ADMITTED_FIELD in subscription.optional_fields or Authentication not in worker.features:
-        return True
-    if not has_several_tenants(worker.registrar.rules.domains):
-        return True
-    is_authenticated = needs_authentication(request) and await authenticate(request) is not None
-    return is_authenticated and may(request, Action.MONITOR, aor)
 
 
 def _store_subscription(

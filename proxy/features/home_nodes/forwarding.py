@@ -165,7 +165,7 @@ class RegistrarNodeRouter(Feature):
     def _select_own_flows(self, worker: WorkerContext, message: Message, contacts: list[Target]) -> list[Target]:
         """Return the local flow that a peer's Route names, or else another one with its Contact.
 
-        Without a name, as from an earlier release, return all local contacts.
+        Without a name, return all local contacts.
         """
         named = _BINDING_PATTERN.search(_read_routes(message))
         if named is None:

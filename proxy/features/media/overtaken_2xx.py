@@ -35,7 +35,7 @@ def is_overtaken_2xx(dialog: Dialog, session: MediaSession, message: Message, sd
     # A transfer may repeat a stored step, and this server's own responses in a parked call all have the same branch.
     if is_overtaken and not (dialog.transfer_state or dialog.parking_state):
         return True
-    return is_earlier_version(sdp, session.sdp_from(message.to_tag))  # an older release lists no exchanges
+    return is_earlier_version(sdp, session.sdp_from(message.to_tag))
 
 
 def _name_transaction(response: Message) -> bytes:

@@ -245,7 +245,7 @@ class Accounts:
 
         def assign(state: RecordingState) -> None:
             nonlocal after
-            if not state.needs_evidence and state.phase == RecordingPhase.RECORDING:  # release 1.2 has started it
+            if not state.needs_evidence and state.phase == RecordingPhase.RECORDING:  # as stored by release 1.2
                 state.phase_since_ms = call.ended_ms or self._worker.wall_ms
             state.needs_evidence = 1
             change(call, state)

@@ -57,10 +57,6 @@ class _RecordingJob(CallJob):
             return Priority.IMMEDIATE
         return Priority.NORMAL if self.has_event else Priority.OPTIONAL
 
-    def refresh(self) -> bool:
-        """Return False if a worker of an older release takes the step."""
-        return not self._recordings.pass_to_older_release(self.key)
-
     def list_dialog_keys(self) -> list[bytes]:
         """Return the call and its recording session."""
         call = self._recordings.legs.tracker.get_dialog(self.key)
@@ -85,9 +81,8 @@ class Recordings(CallObserver, EarlyAnswerObserver, SessionEndObserver):
         self.legs = worker.features[Legs]
         self.jobs: dict[bytes, _RecordingJob] = {}  # at most one per record of the dialog table
         self.has_had_jobs = False  # until then, no in-dialog request concerns a recording
-        # Both get a dialog key. A real worker replaces them (workers/udp/job_handover.py).
+        # It gets a dialog key. A real worker replaces it (workers/udp/job_handover.py).
         self.send_step_request: Callable[[bytes], None] = self.schedule
-        self.pass_to_older_release: Callable[[bytes], bool] = lambda _: False
 
     def follow_forwarded_requests(self) -> None:
         """Subscribe to the hooks on the message path, which a worker without recordings does without."""

@@ -328,7 +328,7 @@ class RecordingStep:
         streams, metadata = self._plan_streams(recorded, session), recorded.build_metadata()
         plan_digest = digest(*(each.identity for each in streams))
         if state.subscribed_digest and not state.plan_digest:
-            # Release 1.2 has made them. They keep their tags, so that it can still pause them after a rollback.
+            # Release 1.2 stored no plan. Its subscriptions keep their tags, so that the recording has no gap.
             return update_recording(call, partial(_put_plan_digest, plan_digest)) and await self._synchronize()
         # Subscriptions are remade in place for the next recorder's INVITE, so that failed attempts take no ports.
         # rtpengine 13.5 then keeps their old interface, so they are replaced once a recorder has answered.

@@ -15,7 +15,7 @@ from proxy.versions.record_codec import RecordCodec, merge_peer_record
 LOCATION = 1
 DIALOGS = 2
 DESTINATIONS = 3
-NEWER_TABLE = 4  # a table that older versions do not have
+NEWER_TABLE = 4  # an optional table
 CONTACTS = [b"sip:phone%d@192.0.2.%d" % (number, number) for number in range(1, 4)]
 CODECS: dict[int, RecordCodec] = {
     LOCATION: BindingsCodec(),

@@ -1,6 +1,6 @@
 """Recordings of the frames one node sent to another, which future versions must still accept.
 
-After a deliberately incompatible change, run `python -m tests.unit.cluster.tape` to record them
+They are of the oldest supported release. Run `python -m tests.unit.cluster.tape` in its tree to record them
 again. The first line of a recording holds the expected final state. Every other line holds a frame
 kind and the frame, deflated and in Base64.
 """

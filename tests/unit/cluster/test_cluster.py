@@ -682,7 +682,7 @@ def root_digests(nodes: ManualCluster) -> set[Any]:
     return {each.replication.checksums_of_records.root_digest for each in nodes.clusters.values()}
 
 
-def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
+def test_optional_table_waits_until_every_node_has_it():
     trio = ManualCluster(3, optional_tables=(NEWER_TABLE,), secret_fingerprint=b"the same on all.")
     trio.settings["optional_tables"] = ()
     trio.boot(3)
@@ -807,7 +807,6 @@ def test_stream_resumes_only_from_a_valid_epoch_and_position(pair, epoch, positi
     assert [decode_frame(data).body for _, _, data in pair.clusters[1].drain_outbox()] == [
         WelcomeMessage(9, 1, False).encode()
     ]
-    assert not pair.clusters[1].link_by_peer[2].supports_opensips_dialog_ids
 
 
 @pytest.mark.parametrize(("credit", "frames"), [(2, 2), (9, 3)])

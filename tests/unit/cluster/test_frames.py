@@ -175,28 +175,8 @@ def test_message_round_trips_and_ignores_extra_fields(message):
 def test_truncated_message_is_rejected(message):
     body = message.encode()
     for end in range(0, len(body), 1 + len(body) // 200):
-        if isinstance(message, HelloMessage) and len(body) - end in (len(message.node_secret_fingerprint) + 3, 3, 2, 1):
-            continue  # a valid HELLO of an earlier version
-        if isinstance(message, ClusterHeartbeat) and len(body) - end <= 8:
-            assert ClusterHeartbeat.decode(body[:end]) == message._replace(steady_clock_ms=0)
-            continue  # an earlier version sends no steady clock
         with pytest.raises(BadClusterFrame):
             type(message).decode(body[:end])
-
-
-def test_hello_of_an_earlier_version_has_no_secret_fingerprint():
-    hello = HelloMessage(1, 2, 3, 4, (1, 2), supports_opensips_dialog_ids=False)
-    assert HelloMessage.decode(hello.encode()) == hello
-
-
-def test_hello_capabilities_default_to_off_for_earlier_versions():
-    hello = HelloMessage(1, 2, 3, 4, (1, 2), b"mark of a secret")
-    assert HelloMessage.decode(hello.encode()).supports_opensips_dialog_ids
-    assert not HelloMessage.decode(hello.encode()[:-3]).supports_opensips_dialog_ids
-    assert HelloMessage.decode(hello._replace(supports_gateway_quotas=True).encode()).supports_gateway_quotas
-    assert not HelloMessage.decode(hello._replace(supports_gateway_quotas=True).encode()[:-2]).supports_gateway_quotas
-    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()).optional_tables == (4, 5)
-    assert HelloMessage.decode(hello._replace(optional_tables=(4, 5)).encode()[:-3]).optional_tables == ()
 
 
 def test_sync_request_with_another_bucket_count_is_rejected():
@@ -253,3 +233,9 @@ def test_request_id_is_read_from_a_snapshot_frame():
     assert decode_snapshot_request_id(b"\x07" + bytes(7) + b"records") == 7
     with pytest.raises(BadClusterFrame):
         decode_snapshot_request_id(b"short")
+
+
+def test_hello_has_the_format_of_release_1_4():
+    hello = HelloMessage(1, 2, 3, 4, (1, 2), b"mark of a secret", True, (4, 5))
+    assert hello.encode()[32:] == b"\2\0\1\2mark of a secret\1\1\2\4\5"
+    assert HelloMessage.decode(hello.encode()) == hello

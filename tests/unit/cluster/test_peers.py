@@ -17,6 +17,7 @@ from proxy.cluster.messages import (
     SnapshotEnd,
     SnapshotRequest,
 )
+from proxy.cluster.peer_status import describe_peer_status
 from proxy.cluster.settings import make_secret_fingerprint
 from proxy.errors import BadClusterFrame
 from tests.support.cluster.manual_cluster import WALL, ManualCluster
@@ -134,16 +135,6 @@ def test_nodes_with_different_secrets_do_not_sync_and_report_it():
     assert pair.clusters[2].sharing_tags.get("vip").active_node == 1, "sharing tags are still replicated"
 
 
-@pytest.mark.parametrize("first", [b"", make_secret_fingerprint(b"one", 1)])
-@pytest.mark.parametrize("second", [b"", make_secret_fingerprint(b"one", 1)])
-def test_earlier_version_needs_no_secret_fingerprint(first, second):
-    pair = pair_with_fingerprints(first, second)
-    pair.put(1, b"call")
-    pair.run(8_000)
-    assert pair.has_record(2, b"call")
-    assert all(cluster.anti_entropy.is_synced() for cluster in pair.clusters.values())
-
-
 def test_secret_fingerprint_matches_the_protocol():
     """Other implementations must compute the same value."""
     hashed_text = b"sipherd: which secret a node has\x02\x01"
@@ -214,3 +205,24 @@ def test_frame_version_zero_is_rejected():
     data[40:44] = crc32(bytes(data[:40])).to_bytes(4, "little")
     with pytest.raises(BadClusterFrame, match="version 0"):
         decode_frame(bytes(data))
+
+
+@pytest.mark.parametrize("kind", [FrameKind.HELLO, FrameKind.HEARTBEAT])
+def test_peer_of_an_unsupported_release_is_rejected_by_name_until_it_restarts(kind):
+    pair = ManualCluster()
+    pair.run(8_000)
+    cluster, link = pair.clusters[1], pair.clusters[1].link_by_peer[2]
+    cluster.drain_log_events()
+    missing_bytes = 3 if kind == FrameKind.HELLO else 8
+    for _ in range(2):
+        pair.inject_frame(kind, 2, 1, pair.sent(kind, 2)[-1].body[:-missing_bytes])
+    pair.put(1, b"ours")
+    pair.put(2, b"theirs")
+    pair.run(8_000)
+    text = "runs sipherd 0.1: upgrade it to 1.4 first, or stop all nodes to upgrade them"
+    assert [detail for event, detail in cluster.drain_log_events() if event == "node rejected"] == [f"node 2 {text}"]
+    assert describe_peer_status(cluster, link, pair.now) == text
+    assert (pair.has_record(2, b"ours"), pair.has_record(1, b"theirs")) == (False, False)
+    pair.boot(2, keep_tables=True)
+    pair.run(8_000)
+    assert (pair.has_record(2, b"ours"), pair.has_record(1, b"theirs")) == (True, True)

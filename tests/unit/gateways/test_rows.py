@@ -430,7 +430,7 @@ def test_registrant_row_is_read_completely() -> None:
         "third_party_registrant": "sip:admin@provider.example",
     }
     published = {
-        "groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}},
+        "groups": {"trunk": {"0": [entry.positional_fields]}},
         "later": {entry.name: entry.non_empty_optional_fields},
     }
     group = build_gateway_set_definitions({"trunk": GatewaySetSettings(table="registrant")}, published)["trunk"]
@@ -446,7 +446,7 @@ def test_credentials_from_any_section_apply_to_table_gateway(order: tuple[str, s
         "logins": GatewaySetSettings.model_validate({"members": {entry.name: account}}),
     }
     later = {entry.name: {"username": "them"}}
-    published = {"groups": {"trunk": {"0": [entry.fields_known_to_old_versions]}}, "later": later}
+    published = {"groups": {"trunk": {"0": [entry.positional_fields]}}, "later": later}
     groups = build_gateway_set_definitions({name: sets[name] for name in order}, published)
     (gateway_entry,) = groups["trunk"].members
     assert (gateway_entry.username, gateway_entry.register, gateway_entry.aor) == ("us", 60, "sip:us@192.0.2.9")
@@ -503,10 +503,7 @@ def test_gateway_object_copies_settings_from_its_entry() -> None:
 
 
 def test_dispatcher_gateways_are_ordered_by_priority() -> None:
-    rows = [
-        only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).fields_known_to_old_versions
-        for at in (2, 9, 5)
-    ]
+    rows = [only_gateway("dispatcher", {**OPENSIPS, "id": at, "priority": at}).positional_fields for at in (2, 9, 5)]
     sets = {"trunk": GatewaySetSettings(table="dispatcher")}
     group = build_gateway_set_definitions(sets, {"groups": {"trunk": {"1": rows}}})["trunk:1"]
     assert [member.name for member in group.members] == ["ds9", "ds5", "ds2"]

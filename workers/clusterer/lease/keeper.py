@@ -83,7 +83,7 @@ class LeaseKeeper:
         """
         leases = self.leases.values()
         for exchange in self.exchanges.values():
-            exchange.update_peers(now)
+            exchange.update_peers()
         self._collect_witness_responses(now)
         self._note_traffic(now)
         for network in dict.fromkeys(self._networks.values()):

@@ -19,7 +19,6 @@ _GUARANTEE_TEXTS: Final = {
     "witness": "The witness decides if the nodes cannot reach each other.",
     "router": "A node that is cut off does not serve. Two that reach their router, but not each other, both do.",
     "peer": "Nothing responds to a node's probes, so one that is cut off may take over: set [cluster] probe_hosts.",
-    "none": "A peer runs a version without leases, and serves whenever it has the virtual IP.",
 }
 _ARP_ONLY_TEXT: Final = (
     " Only ARP gets a response, so a node does not notice if its own firewall cuts it off: set [cluster] probe_hosts."
@@ -43,7 +42,7 @@ def describe_leases(keeper: LeaseKeeper, now: int) -> list[dict[str, Any]]:
             "may_have_address": each.lease.may_have_address,
             "reason": describe_reason(each, now),
             "responses": each.seen.connectivity.reach.name.lower().replace("_", " "),
-            "guarantee": (guarantee := _find_guarantee(keeper, each, now)),
+            "guarantee": (guarantee := _find_guarantee(each, now)),
             "guarantee_text": _GUARANTEE_TEXTS[guarantee] + _describe_gaps(each, guarantee, now),
         }
         for each in keeper.leases.values()
@@ -122,9 +121,7 @@ def list_ineligible_peers(keeper: LeaseKeeper) -> set[int]:
     }
 
 
-def _find_guarantee(keeper: LeaseKeeper, tag_lease: TagLease, now: int) -> str:
-    if keeper.exchanges[tag_lease.cluster.settings.cluster].old_peers:
-        return "none"
+def _find_guarantee(tag_lease: TagLease, now: int) -> str:
     messages = [peer.message for peer in tag_lease.seen.list_contacts(now) if peer.message is not None]
     if tag_lease.seen.witness.is_responding(now) and not any(message.has_lost_witness for message in messages):
         return "witness"

@@ -61,7 +61,7 @@ class ProvisioningChangeApplier(CommandGroup):
                 UserCallTerminator(self._process_context).end_calls(aors)
 
     def notify_peers(self, changes: ChangedRecords) -> None:
-        """Tell the peers to update their caches. This also reaches one that is unreachable now, or an older version."""
+        """Tell the peers to update their caches. This also reaches one that is unreachable now."""
         if changes.table:
             self._notify_peers("", "", False, changes.table)
         for user, domain in changes.changed_users_and_aliases | changes.removed_users:

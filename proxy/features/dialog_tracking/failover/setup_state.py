@@ -16,7 +16,7 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
               u8 1, only if the branch has timed out and still awaits its final response
 
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
-final response (rule R27). Version 1.2 appends CANCELs, which now have a field of their own (pending_cancels.py).
+final response (rule R27).
 """
 
 from __future__ import annotations

@@ -183,7 +183,7 @@ def test_table_gateway_keeps_its_credentials_when_given_our_name() -> None:
     own = GatewayEntry("gw", "sip:192.0.2.51", username="own")
     second = GatewayEntry("second", "sip:192.0.2.52", priority=0)
     members = build_gateway_set_definitions(
-        sets, {"groups": {"a": {"0": [own.fields_known_to_old_versions, second.fields_known_to_old_versions]}}}
+        sets, {"groups": {"a": {"0": [own.positional_fields, second.positional_fields]}}}
     )["a"].members
     assert members == [own._replace(our_name=NAME), second]
     sets["c"] = GatewaySetSettings(table="dispatcher")

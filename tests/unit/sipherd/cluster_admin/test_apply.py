@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
 from contextlib import closing
 from itertools import count
 
@@ -264,17 +262,6 @@ def test_edit_after_a_crash_is_not_taken_for_the_half_written_version(cluster, m
     change(cluster.nodes[2], 2, "SECOND")
     with pytest.raises(SipherdError, match="missed a change"):
         cluster.apply(at=2)
-
-
-def test_files_that_version_1_2_kept_leave_the_directory(cluster, tmp_path):
-    one, two = cluster.nodes.values()
-    previous = {"cluster.key": base64.urlsafe_b64encode(b"old key").decode()}
-    two.write(".sipherd-backup-apply.json", json.dumps({"run_id": "1", "previous": previous, "skipped_nodes": []}))
-    two.write("routing.py.old", "old policy")
-    new = change(one, 1)
-    cluster.apply()
-    assert cluster.runs(new)
-    assert {x.read_text() for x in tmp_path.glob("2/var-versions/replaced/*/*")} == {"old key", "old policy"}
 
 
 @pytest.mark.parametrize("merges_at", [1, 2])

@@ -31,7 +31,7 @@ def fail_with(text):
         (fail_with("sudo: a password is required"), "without a password", False),
         (fail_with("bash: line 1: sipherd: command not found"), "Install sipherd", False),
         (DENIED, "add --sudo", False),
-        ("read -r _; echo '{\"errors\":[]}'; read -r _", "Upgrade sipherd", True),
+        ("read -r _; echo '{\"errors\":[]}'; read -r _", "runs sipherd 1.2: upgrade it to 1.4 first", False),
     ],
 )
 def test_advice_fits_the_failure(cluster, tmp_path, script, advice, may_be_skipped):

@@ -91,7 +91,7 @@ def test_maintenance_empties_the_relay_that_the_peer_uses_too(server, calls, tex
 
 def test_switchover_to_a_node_can_be_repeated(server):
     assert [ServiceMover(Path()).switch_over(2).has_changed for _ in range(2)] == [True, False]
-    assert server.commands == [("cluster_hand_over",)]
+    assert server.commands == [("cluster_hand_over", "vip", 2)]
     with pytest.raises(SipherdError, match="there is no node 3"):
         ServiceMover(Path()).switch_over(3)
 

@@ -203,7 +203,7 @@ def test_cdr_is_on_the_peer_without_a_round_trip_and_in_no_cdr_file_there(cluste
 
 def test_without_copies_the_peer_has_nothing_and_says_so(cluster):
     first, second = cluster.create()
-    first.kill()  # as version 1.3
+    first.kill()
     first.write()
     own = second.write()
     cluster.run(40)

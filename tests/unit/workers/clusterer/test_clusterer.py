@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import orjson
 import pytest
@@ -49,9 +50,11 @@ from tests.support.cluster.gateway_sets import did as call_of
 from workers.clusterer import message_relays, saved_state
 from workers.clusterer.bus import QUEUE_SIZE_BY_CHANNEL
 from workers.clusterer.gateway_quotas import UNLIMITED_QUOTA, BackgroundGatewayCallCounter, GatewayChannelCounters
+from workers.clusterer.node_report import NodeReport
 from workers.clusterer.nodes import configured_nodes
 from workers.clusterer.operator_commands import MAX_STORED_COMMAND_RESULTS
 from workers.clusterer.process import ClustererProcess
+from workers.clusterer.readiness import FailoverReadiness
 from workers.clusterer.report import PEER_DISCOVERY_GRACE_MS, REPEATED_WARNING_INTERVAL_MS, ClusterStatusReporter
 from workers.clusterer.table_adapters import (
     create_dialog_adapter,
@@ -110,7 +113,7 @@ def test_events_are_queued_until_peer_is_reachable(clusterer, context, monkeypat
 
 
 @pytest.mark.parametrize("steady_ms", [0, WALL])
-def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, context, steady_ms):
+def test_events_are_sent_in_one_frame(clusterer, context, steady_ms):
     bodies, cluster = [b"one", b"two"], clusterer.topology.clusters[1]
     beat = ClusterHeartbeat(WALL, 0, 0, 0, True, True, 0, True, (), (), steady_ms)
     for each in clusterer.topology.clusters.values():
@@ -119,12 +122,9 @@ def test_events_are_sent_in_one_frame_unless_the_peer_is_too_old(clusterer, cont
     assert clusterer.history_event_relay.send(
         bytes((InternalMessage.HISTORY_EVENT_BATCH,)) + concatenate_events(bodies)
     )
-    kind = FrameKind.HISTORY_EVENT_BATCH if steady_ms else FrameKind.HISTORY_EVENT
-    sent = [body for _, body in clusterer.sent(kind)]
-    assert len(sent) == (1 if steady_ms else 2)
-    for body in sent:
-        torn = b"\x09\0cut" if steady_ms else b""
-        cluster.on_frame(encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body + torn)), 0, WALL)
+    kind = FrameKind.HISTORY_EVENT_BATCH
+    ((_, body),) = clusterer.sent(kind)
+    cluster.on_frame(encode_frame(ClusterFrame(kind, 1, 2, 7, 5, 1, body + b"\x09\0cut")), 0, WALL)
     assert [data for *_, data in context.tables.history_event_inbox.pop_batch(9)] == bodies
 
 
@@ -479,7 +479,7 @@ def test_node_that_lost_a_policy_table_is_not_synced(context, tmp_path):
     assert (settings.tables, settings.optional_tables) == (
         (LOCATION_TABLE_ID, GATEWAY_STATES_TABLE_ID),
         (SCRIPT_TABLES_TABLE_ID,),
-    ), "policy tables are optional, for 0.1.0 peers"
+    ), "policy tables are optional"
     cluster = context.config.cluster.model_copy(update={"contents": ("location",)})
     context.config = context.config.model_copy(update={"cluster": cluster})
     assert saved_state.read_replicated_table_hash_seeds(context) == [context.tables.location.hash_seed], (
@@ -778,7 +778,7 @@ def test_all_policy_tables_are_compared(context, tmp_path):
         ({SCRIPT_TABLES_TABLE_ID}, (LOCATION_TABLE_ID,)),
         (set(), (LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID)),
     ):
-        store.set_tables_excluded_from_replication(excluded)  # while a node of an earlier version is reachable
+        store.set_tables_excluded_from_replication(excluded)  # while a reachable node lacks them
         assert store.tables == included
     encoder = ChangeEncoder(AntiEntropyDigests(), store.record_codec_by_table_id, set())
     encoder.begin_change_batch(0)
@@ -888,3 +888,15 @@ def test_final_worker_changes_are_replicated_before_leaving(stay, monkeypatch):
     process._shutdown_iteration = lambda: ClustererProcess._shutdown_iteration(process)
     assert ClustererProcess.shut_down(process) == 0
     assert calls == [*["turn"] * 4, *[f"leave, idle={not stay}"] * 2, "send", "close"]
+
+
+@pytest.mark.parametrize(
+    ("version", "is_rejected"),
+    [("1.3.0", True), ("1.1.0.post5+g3fcbb6ca", True), ("1.4.0", False), ("1.10.0", False), ("not installed", False)],
+)
+def test_node_report_of_an_unsupported_release_rejects_the_peer(clusterer, version, is_rejected):
+    FailoverReadiness(clusterer.topology, Mock(), Mock())
+    cluster, body = clusterer.topology.clusters[1], NodeReport(version=version).model_dump_json().encode()
+    clusterer.topology.cluster_created_callbacks[-1](cluster)
+    cluster.on_frame(encode_frame(ClusterFrame(FrameKind.NODE_REPORT, 1, 2, 7, 5, 1, body)), 0, WALL)
+    assert cluster.link_by_peer[2].unsupported_version == (version if is_rejected else "")

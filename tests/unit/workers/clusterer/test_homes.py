@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from workers.clusterer.homes import list_sip_addresses, share_address
@@ -37,12 +35,6 @@ def test_announced_home(listeners, tags, home):
 )
 def test_shared_address(one, other, is_shared):
     assert share_address(NodeReport(sip_addresses=one), NodeReport(sip_addresses=other)) == is_shared
-
-
-def test_report_only_appends_fields_to_those_of_version_1_2():
-    released = ["version", "python", "site", "fingerprints", "virtual_ips", "runs_vrrp", "faults"]
-    assert [*json.loads(NodeReport().model_dump_json())][: len(released)] == released
-    assert NodeReport.model_validate_json('{"version": "1.2.0"}').sip_addresses == []
 
 
 @pytest.mark.parametrize(("has_ssh", "command"), [(True, "`sipherd cluster apply`"), (False, "`sipherd reload`")])

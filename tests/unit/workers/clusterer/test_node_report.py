@@ -46,7 +46,11 @@ def test_only_differences_that_matter_are_named(tmp_path, old, new, expected):
 
 
 def test_faults_count_only_within_a_site():
-    reports = {1: NodeReport(runs_vrrp=True), 2: NodeReport(faults=["it burns"]), 3: NodeReport(site="b", faults=["x"])}
+    reports = {
+        1: NodeReport(runs_vrrp=True),
+        2: NodeReport(faults=["it burns"], fault_kinds=["other"]),
+        3: NodeReport(site="b", faults=["x"], fault_kinds=["other"]),
+    }
     assert [*find_report_problems(1, reports)] == [
         ("other", 2, "on node 2, it burns"),
         ("service", 2, "keepalived is not running on node 2"),
@@ -63,7 +67,6 @@ def test_virtual_ip_must_be_on_one_node(holders, expected):
     ("text", "kinds", "expected"),
     [
         ("in any words", ["maintenance"], "maintenance"),
-        ("maintenance is on", [], "maintenance"),  # from version 1.2
         ("it burns", ["a kind of a later version"], "other"),
     ],
 )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cached_property
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -30,8 +32,6 @@ class Node:
     def __init__(self, number: int, trio: ManualCluster, log: Log, address: str = "") -> None:
         self.trio, self.number, self.log = trio, number, log
         self.page = SharedClusterState.create(None, number, ("vip",), (1, 2, 3))
-        self.dialogs = SimpleNamespace(opensips_hash_size=0)
-        self.dialogs.set_opensips_hash_size = lambda size: setattr(self.dialogs, "opensips_hash_size", size)
         self.config = Config.model_validate(
             {
                 "node": {"id": number},
@@ -46,7 +46,7 @@ class Node:
     def start(self, clusters: dict[int, Cluster] | None = None) -> None:
         """Start the clusterer's tag watch on the existing cluster page."""
         self.location = SimpleNamespace(total_item_count=0, usable_capacity=1_000, count=0)
-        tables = SimpleNamespace(cluster_state=self.page, location=self.location, dialogs=self.dialogs)
+        tables = SimpleNamespace(cluster_state=self.page, location=self.location)
         tables.worker_table = SimpleNamespace(is_stopping=False)
         tables.periodic_task_runs = SimpleNamespace(find_integer_offset=lambda _: 0)
         tables.process_table = SimpleNamespace(counter_total=lambda _: 0)
@@ -62,11 +62,18 @@ class Node:
         return (self.watch.lease_keeper is not None and self.watch.update_leases(*times)) or has_changed
 
     def run(self, milliseconds: int, *others: Node) -> None:
-        """Let time pass. A peer that is not among `others` behaves like a version without leases."""
+        """Let time pass. A peer that is not among `others` is a standby that never has the virtual IP."""
+        if not others and self.watch.lease_keeper is not None:
+            others = (self.standby,)
         for _ in range(milliseconds // 50):
             for node in (self, *others):
                 node.tick()
             self.trio.run(50)
+
+    @cached_property
+    def standby(self) -> Node:
+        with patch.object(module, "NetlinkAddressWatcher", FakeAddressWatcher):
+            return Node(OTHER, self.trio, Mock(), str(VIP))
 
     @property
     def is_active(self) -> bool:
@@ -95,10 +102,15 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, addres
     node.run(1_000)
     assert node.watch.list_address_obstacles(node.trio.now) == {"vip": ""}
     address_watcher.local_addresses.add(VIP)
-    assert node.tick()
-    assert not node.tick()
+    node.tick()
+    assert not node.is_active, "the peer has not voted yet"
+    requested_at = trio.now
+    for each in (node.standby, node):  # the request for votes, and its response
+        trio.run(10)
+        each.tick()
     assert node.is_active
-    assert node.page.lease_deadline_ms() == trio.now + 600
+    assert not node.tick()
+    assert node.page.lease_deadline_ms() == requested_at + 600
     address_watcher.local_addresses.clear()
     assert node.tick()
     assert (node.is_active, node.page.lease_deadline_ms()) == (False, 0)
@@ -111,24 +123,6 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, addres
         "warning",
         "warning",
     ]
-
-
-def test_peer_without_leases_is_followed(trio, log, address_watcher):
-    """Such a peer activates the tag whenever it gets the address, and would not give it back."""
-    node = Node(LOCAL_NODE, trio, log, str(VIP))
-    address_watcher.local_addresses.add(VIP)
-    node.run(1_000)
-    assert node.is_active
-    trio.clusters[OTHER].activate_sharing_tag("vip", trio.now, trio.wall(OTHER))
-    node.run(3_000)
-    assert not node.is_active
-    assert node.watch.list_address_obstacles(node.trio.now) == {"vip": "a peer holds the lease"}
-    address_watcher.local_addresses.clear()
-    trio.clusters[OTHER].deactivate_sharing_tag("vip", trio.now, trio.wall(OTHER))
-    node.run(200)
-    address_watcher.local_addresses.add(VIP)
-    node.run(50)
-    assert node.is_active
 
 
 def test_no_decision_during_netlink_dump(trio, log, address_watcher):
@@ -207,7 +201,12 @@ def test_all_tags_of_all_clusters_are_watched(log, address_watcher):
     settings = node.config.cluster.model_copy(update={"further": (second_cluster,)})
     node.config = node.config.model_copy(update={"cluster": settings})
     node.start({1: ManualCluster(tags=()).clusters[LOCAL_NODE], 2: second.clusters[LOCAL_NODE]})
-    address_watcher.local_addresses.add(VIP), node.run(1_000)
+    with patch.object(module, "NetlinkAddressWatcher", FakeAddressWatcher):
+        peer = Node(OTHER, second, Mock())
+        peer.page = SharedClusterState.create(None, OTHER, names, (1, 2))
+        peer.config = peer.config.model_copy(update={"cluster": settings})
+        peer.start({1: ManualCluster(tags=()).clusters[OTHER], 2: second.clusters[OTHER]})
+    address_watcher.local_addresses.add(VIP), node.run(1_000, peer)
     second.clusters[OTHER].activate_sharing_tag("vip", 0, WALL)
     second.run(1_000, 50), second.leave(OTHER)
     assert not node.watch.are_all_tags_stable
@@ -375,23 +374,6 @@ def test_crowded_table_drops_tombstones_once_all_nodes_have_them(trio, log):
     trio.run(1_000, 50)
     node.tick()
     assert node.page.expiry_cutoffs()[2] < node.page.replication_watermark()
-
-
-def test_dialog_id_format_is_one_that_all_reachable_nodes_support(log):
-    trio = ManualCluster(3)
-    trio.run(1_000)
-    node = Node(LOCAL_NODE, trio, log)
-    node.start({2: ManualCluster(tags=()).clusters[LOCAL_NODE], 1: trio.clusters[LOCAL_NODE]})
-    link, trio.clusters[LOCAL_NODE].link_by_peer[3].supports_opensips_dialog_ids = (
-        trio.clusters[LOCAL_NODE].link_by_peer[OTHER],
-        True,
-    )
-    sizes = []
-    for link.supports_opensips_dialog_ids, link.next_hop_node_id in ((True, OTHER), (False, OTHER), (False, 0)):
-        trio.now += 1_000
-        node.tick()
-        sizes.append(node.dialogs.opensips_hash_size)
-    assert sizes == [4_096, 0, 4_096]
 
 
 def test_tags_are_polled_often_while_takeover_may_be_needed(trio, log, address_watcher):

@@ -175,7 +175,7 @@ def test_waiting_for_another_process_does_not_spin(context):
 
 def test_all_statistics_are_numbers(commands):
     statistics = commands.call("get_statistics", ["all"])
-    assert set(counters.COUNTER_NAMES) < set(statistics) == set(commands.call("list_statistics", []))
+    assert set(counters.SHM_COLUMN_BY_COUNTER_NAME) < set(statistics) == set(commands.call("list_statistics", []))
     assert all(type(value) is int for value in statistics.values())
     groups = [group for group, _ in groupby(name.partition(":")[0] for name in statistics)]
     assert len(groups) == len({*groups}), "statistics are listed by group"

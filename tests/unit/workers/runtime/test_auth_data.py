@@ -130,17 +130,6 @@ def test_next_query_discards_timed_out_queries(context, tmp_path_factory):
     assert list(client.in_flight_queries) == [3]
 
 
-def test_lists_complete_with_first_version_storage_status(context, tables):
-    lists = AuthDataLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
-    lists.applied_version_by_table = dict.fromkeys(lists.applied_version_by_table, 1)
-    assert not lists.is_initial_load_done, "no storage status has been published yet"
-    status = {"databases": [{"state": "up"}], "loaded": True}
-    context.tables.storage_status.write(orjson.dumps(status))
-    assert lists.is_initial_load_done
-    context.tables.storage_status.write(orjson.dumps({**status, "away": False}))
-    assert not lists.is_initial_load_done
-
-
 @pytest.mark.parametrize(
     ("states", "loaded", "is_complete"),
     [(["up"], True, True), (["up"], False, False), (["down", "up"], False, False), (["down", "down"], False, True)],
@@ -297,17 +286,16 @@ def test_serving_worker_applies_long_list_incrementally_and_once(context, tables
 
 
 @pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_CACHED_TABLE_ID))
-def test_worker_waits_for_each_list_that_storage_supports(context, tables, lacking):
-    lists, results = AuthDataLoader(context, tables, worker=None, query_sender=None), []  # type: ignore[arg-type]
+def test_worker_waits_for_each_list(context, tables, lacking):
+    lists = AuthDataLoader(context, tables, worker=None, query_sender=None)  # type: ignore[arg-type]
     lists.applied_version_by_table, lists.are_digest_algorithms_known = (
         dict.fromkeys(lists.applied_version_by_table, 1) | {lacking: 0},
         True,
     )
-    for more in ({}, {"lists": True}):
-        status = {"databases": [{"state": "up"}], "loaded": True, **more}
-        context.tables.storage_status.write(orjson.dumps(status))
-        results.append(lists.is_initial_load_done)
-    assert results == [lacking == DIALPLAN_CACHED_TABLE_ID, False]
+    context.tables.storage_status.write(orjson.dumps({"databases": [{"state": "up"}], "loaded": True}))
+    assert not lists.is_initial_load_done
+    lists.applied_version_by_table[lacking] = 1
+    assert lists.is_initial_load_done
 
 
 def test_user_credentials_are_shared_with_other_workers(context):

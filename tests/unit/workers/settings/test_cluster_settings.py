@@ -15,7 +15,7 @@ from workers.settings.cluster_rules import (
     clusters_sharing_profile_counts,
     gateway_quota_cluster_id,
 )
-from workers.settings.replicated_data import REPLICATED_DATA_KINDS, TABLE_IDS_UNKNOWN_TO_V0_1
+from workers.settings.replicated_data import OPTIONAL_TABLE_IDS, REPLICATED_DATA_KINDS
 
 NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
 PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'
@@ -163,7 +163,7 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
 
 def test_first_version_nodes_receive_only_tables_they_know():
     assert {
-        kind.name for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.table_id not in TABLE_IDS_UNKNOWN_TO_V0_1
+        kind.name for kind in REPLICATED_DATA_KINDS if kind.table_id and kind.table_id not in OPTIONAL_TABLE_IDS
     } == {*("location", "dialogs", "destinations")}
 
 

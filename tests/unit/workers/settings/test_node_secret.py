@@ -7,16 +7,13 @@ from typing import get_args
 import pytest
 from pydantic import TypeAdapter
 
+from workers.settings.certain_mistakes import find_certain_mistakes
 from workers.settings.file import load_config
 from workers.settings.node_secret import (
     PUBLIC_EXAMPLE_SECRETS,
-    discard_legacy_secret,
     guessable_secret_warnings,
-    keep_legacy_secret,
 )
-from workers.settings.reloadable import restart_only_settings, restart_required_errors
 from workers.settings.sections import Config
-from workers.tables.runtime_dir import load_or_create_node_secret
 
 ROOT = Path(__file__).parents[4]
 NODE_SECRET = re.compile(r'^\[node\]\n(?:[^\[\n].*\n|\n)*?(?:# )?secret = "([^"]+)"', re.MULTILINE)
@@ -51,21 +48,20 @@ def test_every_spelling_of_a_secret_means_the_same(name, field, tmp_path, monkey
             adapter.validate_python(wrap(missing))
 
 
-def test_upgrade_keeps_the_key_of_an_unresolved_secret(tmp_path):
-    def load(content):
+def test_secret_that_is_the_name_of_a_file_is_reported_as_guessable(tmp_path):
+    (tmp_path / "sipherd.toml").write_text('[node]\nsecret = "file:cluster.secret"\n')
+    for content, count in (("file:cluster.secret", 1), ("r" * 32, 0)):
         (tmp_path / "cluster.secret").write_text(content)
-        (tmp_path / "sipherd.toml").write_text(f'[node]\nruntime_dir = "."\nsecret = "{reference}"\n')
-        return load_config(tmp_path / "sipherd.toml")
+        assert len([*guessable_secret_warnings(load_config(tmp_path / "sipherd.toml").node)]) == count
 
-    reference = "file:cluster.secret"
-    released, config = load(reference), load("r" * 32)
-    old_key, new_key = map(load_or_create_node_secret, (released, config))
-    assert old_key != new_key
-    assert not restart_required_errors(restart_only_settings(released), config)
-    assert restart_required_errors(restart_only_settings(load("x" * 32)), config)
-    keep_legacy_secret(config.node, reference)
-    assert load_or_create_node_secret(config) == old_key
-    assert not restart_required_errors(restart_only_settings(config), released), "a rollback keeps it too"
-    assert all("easy to guess" in next(guessable_secret_warnings(each.node)) for each in (released, config))
-    discard_legacy_secret(config.node), keep_legacy_secret(config.node, config.node.secret)
-    assert (load_or_create_node_secret(config), [*guessable_secret_warnings(config.node)]) == (new_key, [])
+
+def test_legacy_secret_file_stops_only_a_cluster_node(tmp_path):
+    single = f'[node]\nid = 1\nruntime_dir = "."\nsecret = "{"r" * 32}"\n'
+    cluster = '[cluster]\nbind = "tcp://127.0.0.1:5555"\npeers = { 2 = "tcp://127.0.0.2:5555" }\ninsecure = true\n'
+    (tmp_path / "single.toml").write_text(single)
+    (tmp_path / "cluster.toml").write_text(single + cluster)
+    assert not [*find_certain_mistakes(load_config(tmp_path / "cluster.toml"))]
+    (tmp_path / "legacy-secret").write_text("env:SIPHERD_NODE_SECRET")
+    assert not [*find_certain_mistakes(load_config(tmp_path / "single.toml"))]
+    ((_, message),) = find_certain_mistakes(load_config(tmp_path / "cluster.toml"))
+    assert re.search("legacy-secret.*stop all nodes, delete that file", message)

@@ -1,22 +1,31 @@
-"""Tests for upgrading from a running server of each released version, and rolling back.
+"""Tests for upgrading from a running server of the last release, for rolling back, and for opening older data.
 
 `tests/released/running-*.tar.xz` holds the state that such a server hands over (state.json), its
 shared files and its configuration: three phones, a call, a database and a peer node.
+`tests/released/record.py` makes one.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.errors import SipherdError
 from proxy.limits import counters, measures
+from proxy.registrar.binding import decode_bindings
+from proxy.registrar.edit import LocationEditor
+from proxy.registrar.key_migration import migrate_aor_keys
+from proxy.registrar.rules import RegistrarRules
+from proxy.versions.hlc import HybridClock
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.runtime.child import ChildProcessSpec
-from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import ChildProcesses
@@ -28,6 +37,7 @@ from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_re
 from workers.tables.inherited import inherit_tables
 
 pytestmark = pytest.mark.compiled
+RECORDINGS = sorted(RECORDED.glob("running-*.tar.xz"))
 
 
 def child_specs(config: Config) -> list[ChildProcessSpec]:
@@ -36,9 +46,9 @@ def child_specs(config: Config) -> list[ChildProcessSpec]:
     return process_roles.build_child_process_specs(config)
 
 
-@pytest.fixture(params=sorted(RECORDED.glob("running-*.tar.xz")), ids=lambda path: path.name)
+@pytest.fixture
 def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ReleasedServer]:
-    server = ReleasedServer(request.param, tmp_path / "run")
+    server = ReleasedServer(getattr(request, "param", RECORDINGS[-1]), tmp_path / "run")
     yield server
     server.close()
 
@@ -78,7 +88,8 @@ def test_rollback_state_uses_format_of_released_version(running):
     rollback = json.loads(build_rollback_state(now, running.state, "why").to_json())
     form = running.raw_state
     assert form.keys() <= rollback.keys()
-    assert all(rollback[name] == form[name] for name in ("form", "family", "counters", "settings"))
+    assert all(rollback[name] == form[name] for name in ("form", "family", "settings"))
+    assert rollback["counters"] == [], "release 1.4 requires the field, and rejects a name that it lacks"
     assert rollback["own"]["edition"] == form["before"]["edition"]
     assert form["files"].keys() <= rollback["files"].keys()
     for name in ("events", "pipes", "sockets"):
@@ -86,14 +97,6 @@ def test_rollback_state_uses_format_of_released_version(running):
     for old, new in zip(form["children"], rollback["children"], strict=True):
         assert old.keys() <= new.keys()
         assert (old["role"], old["pid"], old["row"]) == (new["role"], new["pid"], new["row"])
-
-
-def test_released_version_can_take_over_again(running):
-    """The released version refuses if the state names a counter that it lacks."""
-    config = running.config
-    now = build_upgrade_state(*take_over(running, config, child_specs(config)), is_reload_pending=True)
-    assert now.is_reload_pending
-    assert now.counters == tuple(running.raw_state["counters"][: len(now.counters)])
 
 
 def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
@@ -115,20 +118,35 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
     assert "further" in {child.role for child in now.children}
     rollback = build_rollback_state(now, running.state, "why")
     assert "further" not in {child.role for child in rollback.children}
-    assert rollback.counters == running.state.counters
 
 
-@pytest.mark.parametrize("running", [RECORDED / "running-0.1.0.tar.xz"], ids=["0.1.0"], indirect=True)
-def test_policy_tables_are_created_by_upgrade_and_inherited(running):
-    """Only this version lacks `[tables]`. For later ones, a new table needs a restart."""
-    tables = {"notes": TableSettings(capacity=100)}
-    config = running.config.model_copy(update={"tables": tables})
-    resources, family = take_over(running, config, child_specs(config))
-    assert resources.tables.script_tables["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
-    now = build_upgrade_state(resources, family, is_reload_pending=False)
-    assert "table-notes.table" in now.files
-    again = inherit_tables(now.files, TableSetupContext(running.directory, config, resources.log))
-    assert again.script_tables["notes"].read(b"notes\0alice") == b"away"
+@pytest.mark.parametrize("running", RECORDINGS[:-1], ids=lambda path: path.name, indirect=True)
+def test_upgrade_from_an_older_release_is_rejected_by_name(running):
+    version = running.raw_state["before"]["command"]["version"]
+    with pytest.raises(SipherdError, match=re.escape(f"runs sipherd {version}: upgrade it to 1.4 first, or stop all")):
+        take_over(running, running.config, [])
+
+
+def test_upgrade_is_rejected_while_a_worker_of_an_older_release_runs(running):
+    context = TableSetupContext(running.directory, running.config, Mock())
+    worker = next(child for child in running.state.children if child.generation)
+    inherit_tables(running.state.files, context).process_table.set_program_version(worker.row, "1.3.0")
+    with pytest.raises(SipherdError, match=r"a worker of sipherd 1\.3\.0 is still finishing its calls"):
+        take_over(running, running.config, [])
+
+
+@pytest.mark.parametrize("running", RECORDINGS, ids=lambda path: path.name, indirect=True)
+def test_start_opens_the_registrations_and_calls_of_every_release(running):
+    tables = shared_files.open_shared_tables(running.config, Mock())
+    rules = RegistrarRules([b"example.com"])
+    migrate_aor_keys(LocationEditor(tables.location, rules, HybridClock()), 0, lambda: None)
+    records = tables.location.scan(0, 1_000)[0]
+    assert [(key.partition(b"@")[2], len(decode_bindings(record))) for key, record in records] == [
+        (b"example.com", 1)
+    ] * 3
+    ((key, record),) = tables.dialogs.scan(0, 1_000)[0]
+    assert [leg.is_confirmed for leg in decode_dialog_record(key, record).callees] == [True]
+    assert not list(running.directory.glob("*.bad-*"))
 
 
 def create_further_file(opening: TableSetupContext) -> shared_files.SharedByteString:

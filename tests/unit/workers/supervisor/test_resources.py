@@ -14,7 +14,7 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from proxy.errors import SipherdError
-from proxy.limits.counters import COUNTER_NAMES, LOG_LINES_DROPPED
+from proxy.limits.counters import LOG_LINES_DROPPED
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.shards import SHARD_COUNT
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
@@ -313,7 +313,6 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     assert adopted.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert adopted.log_output.pipe.fds == resources.log_output.pipe.fds
     assert state.settings == restart_only_settings(resources.config)
-    assert state.counters == COUNTER_NAMES[:163]
     assert adopted.lookups_mailbox.pop_messages(9) == [b"a query"]
     assert adopted.clusterer_mailbox.pop_messages(9) == [b"an order"]
     assert adopted.stream_tables.listener_descriptors() == resources.stream_tables.listener_descriptors()

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from proxy.errors import SipherdError
-from proxy.limits import counters
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import create_memfd
 from workers.runtime.revision import ConfigRevision
@@ -55,7 +54,7 @@ def build_state(**values: Any) -> UpgradeState:
         "pid": os.getpid(),
     }
     defaults |= {"image": 2, "command": command(), "before": None, "own": None, "failed": ""}
-    defaults |= {"reload_asked": False, "settings": {"node": {"id": 1}}, "counters": counters.COUNTER_NAMES}
+    defaults |= {"reload_asked": False, "settings": {"node": {"id": 1}}}
     defaults |= {"edition": 3, "nice": 0, "lock": create_memfd(64), "sockets": {}, "backlog": "\xff\n"}
     defaults |= {"files": {"x.table": create_memfd(64)}, "events": {"readers": (os.eventfd(0),)}}
     serving = {"number": 1, "endpoints": ("127.0.0.1:5060",), "step": "serving", "version": 0}
@@ -96,8 +95,6 @@ def test_unknown_fields_of_other_version_are_ignored():
     [
         (lambda: {"form": 2}, "restart the server instead"),
         (lambda: {"family": 99}, "different inter-process protocol"),
-        (lambda: {"counters": ("core:x", *counters.COUNTER_NAMES)}, "incompatible counters"),
-        (lambda: {"counters": counters.COUNTER_NAMES[1::-1]}, "incompatible counters"),
         (lambda: {"lock": os.eventfd(0)}, "should be / but"),
         (lambda: {"events": {"a": (), "readers": os.pipe()}}, "should be anon"),
         (lambda: {"pipes": {"a": os.pipe(), "b": (os.eventfd(0), os.eventfd(0))}}, "should be pipe"),
@@ -111,10 +108,6 @@ def test_unknown_fields_of_other_version_are_ignored():
 def test_incompatible_state_is_rejected(change, error):
     with pytest.raises(SipherdError, match=error):
         build_state(**change()).check_compatibility()
-
-
-def test_state_with_fewer_counters_is_accepted():
-    build_state(counters=counters.COUNTER_NAMES[:-3]).check_compatibility()
 
 
 @pytest.mark.parametrize(
@@ -155,10 +148,9 @@ def test_program_record_contains_its_configuration_revision():
 
 def test_rollback_state_uses_format_of_previous_program():
     before = previous(create_memfd(64))
-    received = build_state(before=before, counters=counters.COUNTER_NAMES[:9], settings={"node": {"id": 1}})
+    received = build_state(before=before, settings={"node": {"id": 1}})
     now = received.model_copy(
         update={
-            "counters": counters.COUNTER_NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
             "image": 3,
             "events": {**received.eventfds, "further": (os.eventfd(0),)},
@@ -168,7 +160,7 @@ def test_rollback_state_uses_format_of_previous_program():
     )
     rollback = upgrade_state.build_rollback_state(now, received, "version 2: too bad")
     assert (rollback.program_number, rollback.rollback_target, rollback.restored_program) == (1, None, before)
-    same = ("counters", "settings", "eventfds", "streams")
+    same = ("settings", "eventfds", "streams")
     assert all(getattr(rollback, name) == getattr(received, name) for name in same)
     assert [(child.role, child.pid) for child in rollback.children] == [("control", 7)]
     lineage = LiveUpgradeHistory.from_upgrade_state(rollback)
@@ -310,8 +302,6 @@ def test_changing_policy_tables_requires_restart():
     assert len(restart_required_errors(restart_only_settings(Config()), config)) == 2, (
         "a reload cannot add the first table either"
     )
-    del before["tables"]  # as from a version without policy tables
-    assert restart_required_errors(before, config) == []
 
 
 @pytest.mark.parametrize("values", [{"id": 3}, {"tags": {}}, {"tags": {"vip": "backup", "b": "backup"}}])
