@@ -51,9 +51,6 @@ USED_ELSEWHERE = {
         "priority_and_row_index", "workers_percent",
         "has_no_gaps", "known_rows_after_write", "original_name",
     },
-    "released statistics that are always 0": {
-        "DATAGRAMS_READ_FOR_OTHER_WORKER",
-    },
     "only tests use them": {
         "rejected_lookup_count",
         "COUNTER_COUNT", "check_hash_table_consistency", "sum_over_all_nodes", "corruption_count",

@@ -104,13 +104,12 @@ def test_tag_is_activated_and_released_with_its_address(trio, log, lines, addres
     address_watcher.local_addresses.add(VIP)
     node.tick()
     assert not node.is_active, "the peer has not voted yet"
-    requested_at = trio.now
     for each in (node.standby, node):  # the request for votes, and its response
         trio.run(10)
         each.tick()
     assert node.is_active
     assert not node.tick()
-    assert node.page.lease_deadline_ms() == requested_at + 600
+    assert node.page.lease_deadline_ms() == trio.now + 600
     address_watcher.local_addresses.clear()
     assert node.tick()
     assert (node.is_active, node.page.lease_deadline_ms()) == (False, 0)
