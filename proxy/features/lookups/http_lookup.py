@@ -53,31 +53,19 @@ _CONTROL_CHARACTER_PATTERN: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f\ud800-\
 _FRAMING_HEADERS: Final = frozenset({"connection", "content-length", "expect", "transfer-encoding", "upgrade"})
 
 
-class ConnectionFailure(str):
-    """A `failure` text that names why a server is unusable, such as an untrusted certificate.
-
-    It also equals "no connection", which released policies, converted ones included, compare with.
-    """
-
-    __slots__ = ()
-
-    def __eq__(self, other: object) -> bool:
-        return other in (str(self), FAILURE_TEXT_BY_CODE[LOOKUP_UNREACHABLE])
-
-    def __ne__(self, other: object) -> bool:
-        return not self.__eq__(other)
-
-    def __hash__(self) -> int:
-        return hash(FAILURE_TEXT_BY_CODE[LOOKUP_UNREACHABLE])
-
-
 @dataclass(frozen=True, slots=True)
 class HttpResult:
-    """The result of an HTTP lookup: `status` and `body`, or status 0 and a `failure` text."""
+    """The result of an HTTP lookup: `status` and `body`, or status 0 and a `failure` text.
+
+    Attributes:
+        failure: Why there is no response, such as an untrusted certificate; "" if there is one. The wording may change.
+        is_unreachable: True if the connection or its TLS handshake failed. It is False after a timeout.
+    """
 
     status: int = 0
     body: bytes = b""
     failure: str = ""
+    is_unreachable: bool = False
 
     @property
     def ok(self) -> bool:
@@ -219,10 +207,9 @@ class HttpLookupClient:
         if lookup is None:
             return
         body = data[_RESULT_HEADER_STRUCT.size :]
-        if failure and body:
-            self._complete_lookup(lookup, HttpResult(failure=ConnectionFailure(body.decode())))
-        else:
-            self._complete_lookup(lookup, HttpResult(status, body, FAILURE_TEXT_BY_CODE[failure]))
+        self._complete_lookup(
+            lookup, failed_http_result(failure, body.decode()) if failure else HttpResult(status, body)
+        )
 
     def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
         """Pass `result` to the policy that awaits an HTTP lookup, and log and count it if it is a failure."""
@@ -255,9 +242,9 @@ def url_host_for_log(url: str) -> str:
         return ""
 
 
-def failed_http_result(failure: int) -> HttpResult:
-    """Return an `HttpResult` for the failure code `failure`."""
-    return HttpResult(failure=FAILURE_TEXT_BY_CODE[failure])
+def failed_http_result(failure: int, detail: str = "") -> HttpResult:
+    """Return an `HttpResult` for the failure code `failure`. `detail` replaces the code's text."""
+    return HttpResult(failure=detail or FAILURE_TEXT_BY_CODE[failure], is_unreachable=failure == LOOKUP_UNREACHABLE)
 
 
 def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:

@@ -398,7 +398,7 @@ def convert_http_client_query(scope: TranslationScope, call: FunctionCall) -> Py
     emit_variable_assignment(scope, result, PythonExpression(text, STR_TYPE))
     # without a response, http_client returns curl's error code, which is true in a condition
     is_legacy = call.name == "http_query"
-    error = "-1" if is_legacy else '(7 if lookup_result.failure == "no connection" else 28)'
+    error = "-1" if is_legacy else "(7 if lookup_result.is_unreachable else 28)"
     scope.return_code = PythonExpression(f"(lookup_result.status or {error})", INT_TYPE)
     return PythonExpression("lookup_result.status", BOOL_TYPE) if is_legacy else TRUE_LITERAL
 
@@ -430,6 +430,6 @@ def convert_rest_request(scope: TranslationScope, call: FunctionCall) -> PythonE
     outputs = {result: PythonExpression("decode(lookup_result.body).strip()", STR_TYPE)}
     if result_type and _is_read(scope, result_type):
         outputs[result_type] = scope.report_unsupported(result_type, "a result has no content type")
-    is_connected = 'lookup_result.failure != "no connection"'  # a timeout gives an empty body
+    is_connected = "not lookup_result.is_unreachable"  # a timeout gives an empty body
     emit_conditional_assignments(scope, PythonExpression(is_connected), outputs)
     return PythonExpression("lookup_result.status", BOOL_TYPE)
