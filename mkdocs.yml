@@ -118,7 +118,6 @@ nav:
       - Control commands: reference/commands.md
       - Statistics and metrics: reference/metrics.md
       - REST API: reference/rest-api.md
-      - The first policy API: policy-first-api.md
       - Supported RFCs and interoperability: interop.md
       - Performance: performance.md
       - Glossary: glossary.md

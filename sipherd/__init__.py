@@ -20,9 +20,27 @@ The server handles in-dialog requests, Record-Route, preloaded routes, OPTIONS p
 by itself. Text is `str`, and bodies are `bytes`. `sipherd.testing` runs a policy without a network.
 """
 
+import os
+import sys
 from importlib import import_module
-from importlib.util import find_spec
+from importlib.machinery import PathFinder
+from importlib.util import find_spec, module_from_spec
 from typing import TYPE_CHECKING
+
+
+def _import_sibling_package(name: str) -> None:
+    """Import one of sipherd's other packages from beside this one, whatever else of that name is on `sys.path`.
+
+    pytest and `python -m` search the current directory first, where a policy may be named proxy.py.
+    """
+    spec = PathFinder.find_spec(name, [os.path.dirname(os.path.dirname(__file__))])
+    if name not in sys.modules and spec is not None and spec.loader is not None:
+        sys.modules[name] = module_from_spec(spec)
+        spec.loader.exec_module(sys.modules[name])
+
+
+_import_sibling_package("proxy")
+_import_sibling_package("workers")
 
 if TYPE_CHECKING:
     from sipherd.policy_api import *  # noqa: F403

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 import sys
@@ -167,30 +166,6 @@ def test_rules_cited_in_code_exist_in_architecture():
 
 
 # -- policy.md ------------------------------------------------------------------------------------
-
-
-def first_policy_api() -> Iterator[str]:
-    """Yield the first policy API: the public members of `Request` and `Server`."""
-    for module, name in (
-        ("proxy/api/request.py", "Request"),
-        ("proxy/api/server.py", "Server"),
-        ("proxy/core/proxy_request.py", "ProxyRequest"),
-    ):
-        body = ast.parse((ROOT / module).read_text()).body
-        (found,) = (node for node in body if getattr(node, "name", "") == name)
-        yield from public_members(found.body)
-
-
-def public_members(body: list[ast.stmt]) -> Iterator[str]:
-    """Yield the names of the public functions in a class body."""
-    for member in body:
-        if isinstance(member, ast.FunctionDef) and not member.name.startswith("_"):
-            yield member.name
-
-
-@pytest.mark.parametrize("name", sorted(set(first_policy_api())))
-def test_the_whole_first_policy_api_is_documented(name):
-    assert re.search(rf"`{name}\b[^`]*`", (DOCS / "policy-first-api.md").read_text())
 
 
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)

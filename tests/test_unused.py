@@ -26,7 +26,7 @@ USED_ELSEWHERE = {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "num_tickets",
-        "__call__", "__getattr__", "create_module", "exec_module", "has_location", "persistent_id", "persistent_load",
+        "__call__", "__getattr__", "create_module", "has_location", "persistent_id", "persistent_load",
         "connection_made", "datagram_received", "mtime", "reducer_override", "submodule_search_locations",
     },
     "parameters of OpenSIPS commands": {
@@ -83,7 +83,7 @@ def unused() -> set[str]:
     reader = vulture.Vulture(ignore_decorators=ENTRIES)
     reader.scavenge([str(ROOT / package) for package in ("proxy", "sipherd", "workers")])
     others = [*ROOT.glob("proxy/**/*.pyx"), *ROOT.glob("workers/**/*.pyx"), ROOT / "docs/policy.md"]
-    others += [ROOT / "docs/reference/policy-api.md", ROOT / "docs/policy-first-api.md"]
+    others += [ROOT / "docs/reference/policy-api.md"]
     words = set(re.findall(r"\w+", " ".join(path.read_text() for path in others)))
     found = {each.name for each in reader.get_unused_code()} - words - emitted_helpers()
     return {name for name in found if not USED_BY_INDEX.fullmatch(name)}

@@ -43,7 +43,6 @@ from loadtests.results.resource_samples import (
     growth_in_second_half_of_run,
     read_statistics,
 )
-from tests.support.policy_text import EVERY_REQUEST
 
 LOCATION_CAPACITY = 20_000
 _ROUTING_SECTION_TOML = '[routing]\nscript = "policy.py"\n'
@@ -59,7 +58,7 @@ _BROKEN_POLICIES = (
     "1 / 0\n",
     "import os\nos._exit(3)\n",
     "import os\nos.kill(os.getpid(), 9)\n",
-    f"{EVERY_REQUEST}    pass\n\ndef self_test():\n    raise ValueError('no')\n",
+    "import sipherd\n@sipherd.on_request\nasync def route(r): pass\ndef self_test():\n    raise ValueError('no')\n",
 )
 _BREAK_EVERY_NTH_RELOAD = 3  # every nth reload is broken
 _RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")

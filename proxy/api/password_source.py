@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from proxy.api.server import PolicyBackgroundTask
+from proxy.api.background_task import PolicyBackgroundTask
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.features.auth.policy_password import ha1_per_algorithm

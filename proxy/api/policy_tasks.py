@@ -8,7 +8,7 @@ from typing import Any
 
 import orjson
 
-from proxy.api.server import PolicyBackgroundTask
+from proxy.api.background_task import PolicyBackgroundTask
 from proxy.core.context import WorkerContext
 from proxy.shm.policy_events import read_event_name
 

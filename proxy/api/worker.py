@@ -4,7 +4,6 @@ are always enabled.
 
 from __future__ import annotations
 
-from proxy.api.request import Request
 from proxy.core.context import EventLog, NextHopResolver, WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.signing.signer import BranchAndRouteSigner
@@ -46,7 +45,6 @@ def create_worker_context(
         log,
         resolve,
         timer_c,
-        Request,
     )
     worker.features[PolicyServices] = PolicyServices()
     groups = worker.features[AddressGroups] = AddressGroups()

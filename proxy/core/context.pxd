@@ -21,7 +21,6 @@ cdef class WorkerContext:
     cdef readonly Counters counters
     cdef readonly object log
     cdef public object next_hop_resolver
-    cdef readonly type proxy_request_subclass
     cdef readonly FeatureRegistry features
     cdef public double timer_c_s
     cdef public bint forwards_503

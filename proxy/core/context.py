@@ -84,7 +84,6 @@ class WorkerContext:
         log: EventLog,
         next_hop_resolver: NextHopResolver,
         timer_c_s: float,
-        proxy_request_subclass: Any,
     ) -> None:
         # needed by all requests
         self.transaction_layer = transaction_layer
@@ -93,8 +92,6 @@ class WorkerContext:
         self.counters = counters
         self.log = log
         self.next_hop_resolver = next_hop_resolver
-        # the subclass of ProxyRequest that policies receive
-        self.proxy_request_subclass = proxy_request_subclass
         self.features = FeatureRegistry()
         self.ip_literal_address_cache: dict[bytes, Address] = {}  # cache of IP literal targets
         # handlers for messages from this node's other processes, by first byte
@@ -127,13 +124,6 @@ class WorkerContext:
         # switches large requests to TCP
         self.tcp_selector_for_large_requests: TcpFallbackForLargeRequests | None = None
         self.dialog_tracker: DialogTracker | None = None  # None: dialog tracking is off
-
-    @property
-    def identity(self) -> ServerIdentity:
-        """An alias of `server_identity`, for policies that older versions of the OpenSIPS
-        configuration converter have generated.
-        """
-        return self.server_identity
 
     def set_time(self, monotonic: float, wall_ms: int) -> None:
         """Set the time of this loop iteration: monotonic seconds and wall-clock milliseconds."""

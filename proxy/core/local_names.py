@@ -117,7 +117,6 @@ class ServerIdentity:
         """Return True if a URI's host is one of the served domains."""
         return self.domains.is_local_host(host)
 
-    # Converted policies call this method, so its name is part of the policy API.
     def is_ours(self, uri: Uri) -> bool:
         """Return True if a URI names one of this server's domains or listeners."""
         if self.domains.is_local_host(uri.host):

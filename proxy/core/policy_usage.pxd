@@ -1,5 +1,4 @@
 cimport cython
-from proxy.sip.grammar cimport as_bytes
 
 @cython.final
 cdef class MissingAwaitDetector:

@@ -1,4 +1,4 @@
-"""Support for policy code: accepts str in place of bytes, and detects a missing `await`.
+"""Detects a missing `await` in policy code.
 
 An awaitable that the policy discards without awaiting counts as a policy error. `sipherd check` and
 startup find such errors statically; this module catches the rest at run time.
@@ -9,16 +9,13 @@ from __future__ import annotations
 import dis
 import sys
 import warnings
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Coroutine, Generator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
 import cython
-
-from proxy.registrar import lookup
-from proxy.sip.grammar import as_bytes
 
 if TYPE_CHECKING:
     from proxy.core.async_operations import AsyncOperation
@@ -91,24 +88,3 @@ def _record_unawaited_coroutine(coroutine: Coroutine[Any, Any, Any]) -> None:
 
 # Python's own warning would appear only once, unseen, and would not fail the request.
 warnings._warn_unawaited_coroutine = _record_unawaited_coroutine  # type: ignore[attr-defined]
-
-
-def wrap_to_encode_str_arguments(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method that takes bytes arguments so that it also accepts str."""
-
-    @cython.binding(True)  # type: ignore[untyped-decorator]
-    def wrapper(self: Any, *texts: str | bytes) -> Any:
-        if len(texts) == 1:
-            return method(self, as_bytes(texts[0]))
-        return method(self, *map(as_bytes, texts))
-
-    return wrapper  # type: ignore[no-any-return]
-
-
-def target_for(uri: str | bytes, next_hop: str | bytes = b"", socket: str | bytes = b"") -> lookup.Target:
-    """Create a forwarding target from a URI, without a location lookup; arguments may be str or bytes."""
-    return _make_target_from_bytes(as_bytes(uri), as_bytes(next_hop), as_bytes(socket))
-
-
-_make_target_from_bytes = lookup.target_for
-lookup.target_for = target_for  # for policy scripts, loaded later; compiled code calls the original

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
+from typing import Any
+
 import cython
 
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
-from proxy.core.header_changes import HeaderChanges
 from proxy.core.policy_usage import RECORDED_MISSING_AWAITS
 from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri, is_trusted_address, proxy_authorization_realm
 from proxy.core.relay_future import RelayFuture
@@ -18,12 +20,15 @@ from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.dialog import Dialog
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
-from proxy.sip.grammar import as_bytes, ensure_str
+from proxy.sip.grammar import as_bytes
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
     from proxy.sip.grammar import contains_text
+
+# What a worker calls for each new request.
+Policy = Callable[["ProxyRequest"], Coroutine[Any, Any, None]]
 
 
 class ProxyRequest(ServerRequest):
@@ -121,14 +126,14 @@ class ProxyRequest(ServerRequest):
         """True if the request has the Route entry that this server signed for its dialog."""
         return self.has_own_route
 
-    def lookup(self, uri: StrOrBytes | None = None) -> list[Target]:
+    def lookup(self, uri: bytes | None = None) -> list[Target]:
         """Return the registered contacts of the Request-URI, or of `uri`, ordered by q.
 
         Only reachable contacts that support the request's method are returned. If no contact is
         registered for the Request-URI of an emergency call, the contacts registered for all
         configured emergency numbers are returned.
         """
-        return lookup_contacts(self, None if uri is None else as_bytes(uri), self.method)
+        return lookup_contacts(self, uri, self.method)
 
     @property
     def dialog(self) -> Dialog | None:
@@ -144,27 +149,12 @@ class ProxyRequest(ServerRequest):
         """Add Record-Route, so that in-dialog requests pass this server (RFC 3261 §16.6 step 4)."""
         self.forwarding.adds_record_route = True
 
-    def add_header(self, name: StrOrBytes, value: StrOrBytes, target: Target | None = None) -> None:
-        """Add a header line to the forwarded request, or only to the branch for `target`."""
-        if target is None:
-            self.forwarding.header_changes().add(as_bytes(name), as_bytes(value))
-            return
-        changes = HeaderChanges(self.message)
-        changes.add(as_bytes(name), as_bytes(value))
-        target.headers += changes.added_lines()
-
-    def reply(self, status: int, reason: StrOrBytes = "", headers: StrOrBytes = b"", body: StrOrBytes = b"") -> None:
+    def reply(self, status: int, reason: str = "", headers: bytes = b"", body: StrOrBytes = b"") -> None:
         """Send a response to the request; `headers` are complete lines, including CRLF."""
         if not 100 <= status <= 699:
             raise ValueError(f"status must be 100 to 699, not {status}")
-        if isinstance(reason, bytes):
-            reason = ensure_str(reason)
-        if isinstance(headers, str):
-            headers = as_bytes(headers)
         if reason and not reason.isprintable():
             raise ValueError("a reason phrase must not contain line breaks or control characters")
-        if headers and (not headers.endswith(b"\r\n") or b"\0" in headers):
-            raise ValueError("headers must be complete lines, each ending in CRLF")
         phrase = reason.encode() if reason else reason_phrase(status)
         if status >= 200 and (self.has_unawaited_authorize or RECORDED_MISSING_AWAITS):
             raise self.make_missing_await_error()
@@ -185,8 +175,8 @@ class ProxyRequest(ServerRequest):
         self,
         targets: list[Target] | None = None,
         timeout: float | None = None,
-        silence: float | None = None,
-        ring_on: bool = False,
+        response_timeout: float | None = None,
+        continue_on_6xx: bool = False,
     ) -> RelayFuture:
         """Forward the request to `targets`, or else along its Route or to its Request-URI.
 
@@ -196,36 +186,31 @@ class ProxyRequest(ServerRequest):
         Args:
             timeout: The seconds to wait for an answer. Ringing branches are then cancelled, and the
                 result is 408.
-            silence: The seconds to wait for any response from one address. The host's next address
+            response_timeout: The seconds to wait for any response from one address. The host's next address
                 is then tried; if there is none, the result is 408.
-            ring_on: If True, a 6xx does not cancel the other branches.
+            continue_on_6xx: If True, a 6xx does not cancel the other branches.
         """
         if self.has_unawaited_authorize or RECORDED_MISSING_AWAITS:
             raise self.make_missing_await_error()
         if targets is not None:
             _check_targets(self.worker, targets)
-        return self.forward(targets, timeout, silence, ring_on)
+        return self.forward(targets, timeout, response_timeout, continue_on_6xx)
 
 
 def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
-    """Validate the targets that a policy passes to `relay()`. Raise TypeError if one is not a
-    `Target`, and ValueError if its socket is not one of this server's listeners.
-    """
+    """Raise ValueError if a policy has given a target a socket that is not one of this server's listeners."""
     for target in targets:
-        if not isinstance(target, Target):
-            raise TypeError(f"relay() takes targets from lookup() or target_for(), not {target!r}")
         if target.socket and not target.methods and target.socket not in worker.server_identity.listener_by_socket:
             names = b", ".join(sorted(worker.server_identity.listener_by_socket)).decode()
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 
 def make_proxy_request(worker: WorkerContext, message: Message, source: Address, listener: int) -> ProxyRequest:
-    """Create the request object that the policy receives for a SIP message.
+    """Create the request object for a SIP message.
 
     The constructor is bypassed, because calling the class costs as much as running most policies.
     """
-    request_class: type[ProxyRequest] = worker.proxy_request_subclass
-    proxy_request = request_class.__new__(request_class)
+    proxy_request = ProxyRequest.__new__(ProxyRequest)
     proxy_request.init_request(worker, message, source, listener)
     return proxy_request
 

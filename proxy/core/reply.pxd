@@ -14,9 +14,6 @@ cdef class Reply:
     cdef readonly Target target
     cdef readonly HeaderChanges changes
     cdef readonly bint dropped
-    cpdef add_header(self, object name, object value)
-    cpdef int remove_header(self, object name) except -1
-    cpdef replace_header(self, object name, object value)
     @cython.locals(required=list)
     cpdef drop(self)
 

@@ -30,33 +30,6 @@ class Reply:
         self.changes = HeaderChanges(message)
         self.dropped = False
 
-    @property
-    def status(self) -> int:
-        """The status code."""
-        return self.message.status
-
-    @property
-    def reason(self) -> bytes:
-        """The reason phrase."""
-        return self.message.reason
-
-    @property
-    def method(self) -> str:
-        """The method of the request that this response belongs to."""
-        return self.message.cseq_method
-
-    def add_header(self, name: str | bytes, value: str | bytes) -> None:
-        """Add a header line to the forwarded response."""
-        self.changes.add(as_bytes(name), as_bytes(value))
-
-    def remove_header(self, name: str | bytes) -> int:
-        """Remove all lines of a header from the response; return how many there were."""
-        return self.changes.remove(as_bytes(name))
-
-    def replace_header(self, name: str | bytes, value: str | bytes) -> None:
-        """Replace all lines of a header in the response with a single one."""
-        self.changes.replace(as_bytes(name), as_bytes(value))
-
     def replace_body(self, body: str | bytes, content_type: str | bytes = b"") -> None:
         """Replace the body of the forwarded response; an empty `body` removes it."""
         body_and_type = as_bytes(body), as_bytes(content_type or b"")

@@ -48,7 +48,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public bint is_response_deferred
     cdef public bint has_own_route, is_from_peer_node, is_resumed_after_takeover
     cdef public object stored_invite_replay
-    cdef readonly object last_hop, in_dialog  # objects, for slots.pyx
+    cdef readonly bint in_dialog
     cdef public RelayFuture outcome
     cdef public int branch_count_before_last_relay
     cdef public int fallback_response_status
@@ -60,7 +60,6 @@ cdef class ServerRequest(PolicyRunner):
     cdef bytes policy_wait_key
     cdef Uri _uri
     cdef dict _values_stored_by_policy
-    cdef object _parsed_sdp
     cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
     cpdef set_request_uri(self, bytes uri)
     @cython.locals(feature=Feature)

@@ -1,7 +1,7 @@
 """`ServerRequest`: the state and core handling of a received request (RFC 3261 §16.3, §18.2).
 
-Its base class `PolicyRunner` runs the policy, and its subclass `Request` adds the policy API but no
-state.
+Its base class `PolicyRunner` runs the policy, and its subclass `ProxyRequest` adds the routing
+operations but no state.
 
 If the policy ends without responding to the request, a response is sent here. A server transaction
 is created only when state is needed.
@@ -59,7 +59,6 @@ from proxy.transaction.layer import Transaction
 
 if TYPE_CHECKING:
     from proxy.core.user import User
-    from proxy.sip.sdp import SessionDescription
 
 # a peer's ring timeout may fire early, by rounding and clock skew
 RING_TIMEOUT_TOLERANCE_MS = 1_000
@@ -112,8 +111,6 @@ class ServerRequest(PolicyRunner):
         self.is_resumed_after_takeover = False
         # set while the policy repeats that earlier run
         self.stored_invite_replay: InviteCrashRecovery | None = None
-        # read by nearly every policy; slots.pyx makes these fast
-        self.last_hop = message.max_forwards == 0
         # A REGISTER never belongs to a dialog, but some clients copy the To tag of the challenge into it.
         self.in_dialog = len(message.to_tag) > 0 and self.method != "REGISTER"
         self.outcome: RelayFuture | None = None
@@ -131,7 +128,6 @@ class ServerRequest(PolicyRunner):
         # created on first use
         self._uri: Uri | None = None
         self._values_stored_by_policy: dict[Any, Any] | None = None
-        self._parsed_sdp: SessionDescription | None = None
 
     # -- running the policy ---------------------------------------------------------------------
 
@@ -745,7 +741,7 @@ class ServerRequest(PolicyRunner):
             100 < status < 300
             and self.message.has(RECORD_ROUTE)
             and self.method in DIALOG_FORMING_METHODS
-            and b"\nrecord-route:" not in b"\n" + headers.lower()  # the policy has copied it
+            and b"\nrecord-route:" not in b"\n" + headers.lower()  # a feature has copied it
         )
         datagram = build_response(self.message, status, reason, tag, headers, body, via, copies_record_route, source)
         if self.forwarding.topology_hiding_state is not None:

@@ -20,7 +20,7 @@ from proxy.errors import BadMessage, PolicyAborted, PolicyRestarted, RequestReje
 from proxy.limits.bounds import MAX_ASYNC_OPERATIONS_PER_REQUEST
 from proxy.limits.counters import POLICY_ERRORS
 
-StrOrBytes = str | bytes  # policies may pass names and values as either
+StrOrBytes = str | bytes
 
 if not cython.compiled:
 

@@ -45,8 +45,8 @@ class QueryKind(enum.IntEnum):
     DIALPLAN = 32
     READ_CLUSTER_NODES = 15  # the rows of the `clusterer` table
     READ_STORED_HA1_ALGORITHMS = 17  # whether any user has a SHA-256 hash, and a SHA-512/256 hash
-    POLICY_SQL_QUERY = 16  # SQL from a policy: [milliseconds, statement, name, value, …]
-    POLICY_SQL_QUERY_WITH_TYPES = 40  # each value of the result starts with its type
+    POLICY_SQL_QUERY = 16  # like the next, without types; only a draining worker of 1.4 sends it
+    POLICY_SQL_QUERY_WITH_TYPES = 40  # [milliseconds, statement, name, value, …]; each result starts with its type
     POLICY_SQL_WRITE = 31  # like POLICY_SQL_QUERY; the result is the number of affected rows
     RELOAD_GATEWAYS = 18  # reload the gateway tables
     # provisioning sync message from a peer; the query id holds the peer's node id

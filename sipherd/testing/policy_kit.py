@@ -20,7 +20,6 @@ import hashlib
 import re
 import shutil
 import sqlite3
-import sys
 import tempfile
 import textwrap
 import weakref
@@ -69,7 +68,6 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, encode_column_value
-from sipherd.testing.bytes_str_mixing import load_policy_with_bytes_str_checks
 from sipherd.testing.configured import (
     FakeBans,
     FakePolicyCounters,
@@ -82,8 +80,9 @@ from sipherd.testing.fake_gateways import FakeGateways
 from sipherd.testing.fake_tasks import FakeTasks
 from sipherd.testing.fake_trunks import FakeTrunks
 from sipherd.testing.fake_users import FakeUsers
-from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, RecordingLog, Sent, address
+from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
 from sipherd.testing.tables import without_descriptor
+from workers.policy.policy_script import load_policy
 from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
@@ -268,11 +267,6 @@ def _dialog_settings_for_test(
     return settings.model_copy(update=options) if is_enabled else None
 
 
-def _report_bytes_mixed_with_str(log: RecordingLog, location: str, problem: str) -> None:
-    log.warning("bytes mixed with text", at=location, problem=problem)
-    print(f"{location}: {problem}", file=sys.stderr)
-
-
 def _build_datagram(head: list[str], body: bytes | str) -> bytes:
     """Join header lines, Content-Length and a body into a datagram."""
     data = as_bytes(body)
@@ -318,7 +312,7 @@ class PolicyKit:
             options["listeners"] = tuple(listeners)
         directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
         self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
-        policy, checker = load_policy_with_bytes_str_checks(Path(script or config.routing.script))
+        policy = load_policy(Path(script or config.routing.script))
         self.world = FakeWorker(
             directory,
             policy,
@@ -340,7 +334,6 @@ class PolicyKit:
         if settings is not None:
             apply_config(config, self.world, directory, self.web.answers)
         start_periodic_tasks(self.world)
-        checker.on_problem = partial(_report_bytes_mixed_with_str, self.world.log)
         self._policy_tasks = PolicyEventHandlers(self.world.worker)
         self._policy_tasks.set_handlers(policy.on_start, policy.on_event)
         self._request_serial = 0

@@ -21,11 +21,7 @@ from tests.support.features.toll_fraud_agents import CARRIER, LANDLINE, ROOT
 from tests.support.sizes import IS_FULL_SIZE, sized
 
 OPEN_POLICY = Path(__file__).with_name("open_policy.py").read_text()
-SHIPPED_POLICIES = {path.stem: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
-RELEASED_POLICIES = {
-    f"released {path.stem}": path.read_text() for path in sorted(ROOT.glob("tests/released/policies/*.py"))
-}
-POLICIES = SHIPPED_POLICIES | RELEASED_POLICIES
+POLICIES = {path.stem: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
 WITH_INTERCOM = ["routing", "provider", "residential", "two_carriers", "spending_caps", "mobile", "office"]
 
 
@@ -203,7 +199,7 @@ def test_user_behind_a_trusted_edge_proxy_is_not_trusted(tmp_path):
             provider.reset()
 
 
-@pytest.mark.parametrize("policy", SHIPPED_POLICIES)
+@pytest.mark.parametrize("policy", POLICIES)
 def test_shipped_policy_forwards_no_subscription_to_anothers_mailbox(tmp_path, policy):
     provider = Provider(tmp_path, POLICIES[policy])
     for role in (Role.UNAUTHENTICATED, Role.OTHER_TENANT, Role.SAME_TENANT):
@@ -222,7 +218,7 @@ def test_residential_policy_forwards_a_subscription_to_the_own_mailbox(tmp_path)
     assert [request.uri.user for request in provider.voicemail.requests("SUBSCRIBE")] == [BOB.encode()]
 
 
-@pytest.mark.parametrize("policy", SHIPPED_POLICIES)
+@pytest.mark.parametrize("policy", POLICIES)
 def test_shipped_policy_sends_no_message_to_a_carrier(tmp_path, policy):
     provider = Provider(tmp_path, POLICIES[policy])
     for agent in (provider.eve, provider.stranger):

@@ -9,7 +9,6 @@ from tests.support.calls.transcript import EXAMPLES, Transcript
 from workers.settings.file import load_config
 
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
-RELEASED = Path(__file__).parents[1] / "released" / "policies"
 SCRIPTS = sorted(EXAMPLES.glob("*.py"))
 
 
@@ -22,11 +21,6 @@ def test_example_matches_transcript(path, request):
     assert text == path.read_text()
     transcript.kit.advance(400)
     assert transcript.kit.world.transaction_and_timer_counts() == (0, 0, 0)
-
-
-@pytest.mark.parametrize("path", sorted(RELEASED.glob("*.txt")), ids=lambda path: path.stem)
-def test_released_first_api_example_still_matches_its_transcript(path):
-    assert play(path, Transcript(RELEASED)) == path.read_text()
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: path.stem)

@@ -13,7 +13,7 @@ BOBS_PHONE = "192.0.2.2:5060"
 CARRIERS = {
     "carriers": {"order": "listed", "members": {"north": {"uri": "sip:192.0.2.50"}, "south": {"uri": "sip:192.0.2.51"}}}
 }
-# The reference example of the decorator API.
+# A typical policy.
 REFERENCE_POLICY = """
 BLOCKED = {"+499001234"}
 

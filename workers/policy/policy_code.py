@@ -14,7 +14,6 @@ from types import CodeType
 from typing import Final, NamedTuple
 
 from proxy.errors import ConfigError
-from workers.policy.converted_policy import keep_converted_header_order
 from workers.policy.local_modules import SIPHERD_PACKAGES, walk_code_objects
 from workers.settings.text_files import decode_text_file
 
@@ -66,7 +65,7 @@ def compile_policy(path: Path) -> PolicyCode:
     try:
         source = read_script_source(path)
         tree = ast.parse(source, path)
-        policy = PolicyCode(compile(tree if keep_converted_header_order(tree) else source, str(path), "exec"), {}, {})
+        policy = PolicyCode(compile(source, str(path), "exec"), {}, {})
     except OSError as error:
         raise ConfigError(
             [f"The routing script {path} cannot be read: {error.strerror}. Check [routing] script."]

@@ -37,7 +37,7 @@ class PolicyImporter:
         if name not in self._code_by_name:
             return None
         file = Path(self._code_by_name[name][0])
-        if name.partition(".")[0] not in self.modules and ("." in name or _is_shadowed(name, file)):
+        if name.partition(".")[0] not in self.modules and ("." in name or is_shadowed(name, file)):
             return None
         spec = ModuleSpec(name, cast("Any", self), origin=str(file))
         spec.has_location = True
@@ -62,7 +62,7 @@ class PolicyImporter:
             raise
 
 
-def _is_shadowed(name: str, file: Path) -> bool:
+def is_shadowed(name: str, file: Path) -> bool:
     """Return True if an installed module has this name. It takes precedence, because the server may need it."""
     installed = PathFinder.find_spec(name)
     return installed is not None and installed.origin is not None and Path(installed.origin).resolve() != file.resolve()

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
+from workers.policy.first_api import reject_first_api_imports, reject_undecorated_handlers
 from workers.policy.local_modules import collect_identifiers_used_by_script, find_local_modules
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_importer import PolicyImporter, add_library_directory, import_error_advice
@@ -28,11 +29,11 @@ from workers.settings.emergency_numbers import is_known_country
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
     from proxy.api.password_source import PasswordSourceHandler
+    from proxy.api.periodic_tasks import PeriodicJob
     from proxy.api.policy_tasks import EventSubscriber, TaskHandler
     from proxy.api.public.handlers import PolicyHandlers
-    from proxy.api.request import Policy
-    from proxy.api.server import PeriodicJobFunction
     from proxy.core.context import ReplyHandler
+    from proxy.core.proxy_request import Policy
     from proxy.features.auth.user_settings import SettingsSchema
     from proxy.features.tasks.plain_data import PlainDataCodec
     from proxy.features.tasks.task import Task
@@ -45,13 +46,10 @@ _HANDLER_LIST_VARIABLE_NAME: Final = "__sipherd_handlers__"
 class RoutingScript:
     """A loaded routing script: its handlers and global namespace."""
 
-    on_request: Policy
-    on_reply: ReplyHandler | None = None
+    handlers: PolicyHandlers = field(repr=False)
     namespace: dict[str, object] = field(default_factory=dict, repr=False)
     # names used in the script or its local modules
     referenced_identifiers: frozenset[str] = field(default=frozenset(), repr=False)
-    # the decorated functions; None for a script that uses the first API
-    handlers: PolicyHandlers | None = field(default=None, repr=False)
     code: PolicyCode | None = field(default=None, repr=False)
     importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
     tasks: Mapping[str, Task[..., Any]] = field(default_factory=dict, repr=False)
@@ -80,44 +78,49 @@ class RoutingScript:
         return code.upper() if isinstance(code, str) and re.fullmatch("[A-Za-z]{2}", code) else ""
 
     @property
+    def on_request(self) -> Policy:
+        """The function that passes a request to its handler."""
+        return self.handlers.route
+
+    @property
+    def on_reply(self) -> ReplyHandler | None:
+        """The script's `on_reply` handler, or None if it has none."""
+        return self.handlers.on_reply
+
+    @property
     def on_branch(self) -> BranchHandler | None:
         """The script's `on_branch` handler, or None if it has none."""
-        return None if self.handlers is None else self.handlers.on_branch
+        return self.handlers.on_branch
 
     @property
     def handles_acks(self) -> bool:
         """True if the script routes ACKs itself."""
-        return self.handlers is not None and self.handlers.handles_acks
+        return self.handlers.handles_acks
 
     @property
     def has_default_checks(self) -> bool:
-        """True if the server checks senders and caller IDs. It does not for `on_every_request` or the first API."""
-        return self.handlers is not None and self.handlers.has_default_checks
+        """True if the server checks senders and caller IDs. It does not for `on_every_request`."""
+        return self.handlers.has_default_checks
 
     @property
     def on_start(self) -> Sequence[TaskHandler]:
         """The script's `on_start` handlers."""
-        return () if self.handlers is None else self.handlers.on_start
+        return self.handlers.on_start
 
     @property
     def on_event(self) -> Mapping[str, Sequence[EventSubscriber]]:
         """The script's `on_event` handlers, by event name."""
-        return {} if self.handlers is None else self.handlers.on_event
+        return self.handlers.on_event
 
     @property
     def find_password(self) -> PasswordSourceHandler | None:
-        """The script's `find_password` hook, or None if it defines none."""
-        if self.handlers is not None:
-            return cast("PasswordSourceHandler | None", self.handlers.find_password)
-        return cast("PasswordSourceHandler | None", self.namespace.get("find_password"))
+        """The script's `password_source` handler, or None if it has none."""
+        return cast("PasswordSourceHandler | None", self.handlers.find_password)
 
     @property
-    def periodic_tasks(self) -> list[PeriodicJobFunction]:
+    def periodic_tasks(self) -> list[PeriodicJob]:
         """The script's periodic tasks: its functions decorated with `@every`."""
-        if self.handlers is not None:
-            return self.handlers.periodic_jobs
-        functions = filter(inspect.isfunction, self.namespace.values())
-        return [function for function in functions if hasattr(function, "every")]
+        return self.handlers.periodic_jobs
 
     @property
     def may_rewrite_from_header(self) -> bool:
@@ -132,16 +135,12 @@ class RoutingScript:
     @property
     def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
-        if self.handlers is not None:
-            return self._references_any_api_method("hide_topology", "b2bua")
-        return self._references_any_api_method("hide", "stand_between")
+        return self._references_any_api_method("hide_topology", "b2bua")
 
     @property
     def uses_transfers(self) -> bool:
-        """True if the script may transfer or park calls, or use `on_hang_up`."""
-        if self.handlers is not None:  # the server carries out transfers by default
-            return self.handlers.handles_invites
-        return self._references_any_api_method("transfer", "park", "on_hang_up")
+        """True if the script handles calls, because the server carries out transfers by default."""
+        return self.handlers.handles_invites
 
     @property
     def records_calls(self) -> bool:
@@ -151,8 +150,7 @@ class RoutingScript:
     @property
     def uses_user_directory(self) -> bool:
         """True if the script declares user settings, or may call `find_user`."""
-        may_find_users = self.handlers is not None and self._references_any_api_method("find_user")
-        return may_find_users or self.settings_schema is not None
+        return self._references_any_api_method("find_user") or self.settings_schema is not None
 
     def _references_any_api_method(self, *methods: str) -> bool:
         return not self.referenced_identifiers.isdisjoint(methods)
@@ -182,21 +180,20 @@ def compile_script(path: Path) -> bytes:
     return compile_policy(path).encode()
 
 
-def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | None = None) -> RoutingScript:
-    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid.
-
-    `initial_globals` holds global variables that the script starts with.
-    """
+def run_script(code: bytes, path: Path) -> RoutingScript:
+    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid."""
+    from proxy.api.public.handlers import PolicyHandlers  # not for the supervisor
     from proxy.features.tasks.task import collect_tasks  # not for the supervisor
 
     policy = PolicyCode.decode(code)
+    reject_first_api_imports(policy, path)
     add_library_directory(path)
     importer = PolicyImporter(policy.modules)
     importer.activate()
     module = ModuleType("sipherd_routing")
     namespace: dict[str, object] = vars(module)
     spec = ModuleSpec(module.__name__, SourceFileLoader(module.__name__, str(path)))  # tracebacks ask for its loader
-    namespace.update(initial_globals or {}, __file__=str(path), __spec__=spec)
+    namespace.update(__file__=str(path), __spec__=spec)
     sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
     try:
         exec(policy.script, namespace)
@@ -213,10 +210,10 @@ def run_script(code: bytes, path: Path, initial_globals: Mapping[str, object] | 
     used_names = collect_identifiers_used_by_script(codes, local_modules)
     modules = (namespace, *local_modules)
     registrations = [handler for names in modules for handler in _registered_handlers(names)]
-    if registrations:
-        script = _decorated_script(path, namespace, used_names, registrations)
-    else:
-        script = _script_with_named_handlers(path, namespace, used_names)
+    reject_undecorated_handlers(namespace, [registration.function for registration in registrations])
+    if not registrations:
+        raise ConfigError([f"{path}: the routing script has no handler, such as one with @sipherd.on_request()."])
+    script = RoutingScript(PolicyHandlers(registrations, used_names), namespace, used_names)
     if script.country and not is_known_country(script.country):
         raise ConfigError([f'{path}: COUNTRY must be a code of ISO 3166, such as "GB", not "{script.country}".'])
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
@@ -245,68 +242,3 @@ def _error_location(error: BaseException, path: Path, policy: PolicyCode) -> str
 
 def _registered_handlers(namespace: dict[str, object]) -> list[Any]:
     return cast("list[Any]", namespace.get(_HANDLER_LIST_VARIABLE_NAME, []))
-
-
-def _decorated_script(
-    path: Path, namespace: dict[str, object], used_names: frozenset[str], registrations: list[Any]
-) -> RoutingScript:
-    """Build the `RoutingScript` for a policy that registers its handlers with decorators.
-
-    Raise an error if the policy also defines a handler without a decorator, such as a plain
-    `on_request` function.
-
-    Args:
-        namespace: The policy's global variables.
-        used_names: All names and attributes that occur in the policy's code.
-        registrations: One entry for each handler that a decorator has registered.
-    """
-    from proxy.api.public.handlers import PolicyHandlers
-
-    registered = [registration.function for registration in registrations]
-    for name, value in namespace.items():
-        is_first_api = name in ("on_request", "on_reply", "find_password") or (
-            inspect.isfunction(value) and hasattr(value, "every")
-        )
-        is_script_function = inspect.isfunction(value) and value.__globals__ is namespace
-        if is_first_api and is_script_function and value not in registered:
-            raise _undecorated_handler_error(path, name, value)
-    handlers = PolicyHandlers(registrations, used_names)
-    policy = cast("Policy", handlers.route)
-    return RoutingScript(policy, handlers.on_reply, namespace, used_names, handlers)
-
-
-def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigError:
-    decorators = {"on_request": "on_request()", "on_reply": name, "find_password": "password_source"}
-    return ConfigError(
-        [
-            f"{path}:{function.__code__.co_firstlineno}: {name} needs the decorator "
-            f"@sipherd.{decorators.get(name, 'every()')}, because a policy cannot mix the first "
-            "API with that of `import sipherd`."
-        ]
-    )
-
-
-def _script_with_named_handlers(path: Path, namespace: dict[str, object], used_names: frozenset[str]) -> RoutingScript:
-    """Build the `RoutingScript` for a policy that uses no decorators, and whose handlers are
-    therefore found by function name, such as `on_request`.
-    """
-    handler = namespace.get("on_request")
-    if not inspect.iscoroutinefunction(handler):
-        raise ConfigError(
-            [
-                f"{path}: the routing script has no `async def on_request(request)`, and no "
-                "handler with @sipherd.on_request()."
-            ]
-        )
-    annotations = map(str, handler.__annotations__.values())
-    if any("sipherd.Request" in annotation or "public.request.Request" in annotation for annotation in annotations):
-        raise _undecorated_handler_error(path, "on_request", handler)  # it would get bytes
-    on_reply = namespace.get("on_reply")
-    if on_reply is not None and not inspect.isfunction(on_reply):
-        raise ConfigError([f"{path}: on_reply is not a function."])
-    if inspect.iscoroutinefunction(on_reply):
-        raise ConfigError([f"{path}: on_reply must be a plain `def`: response handlers cannot await."])
-    script = RoutingScript(handler, on_reply, namespace, used_names)
-    if script.find_password is not None and not inspect.iscoroutinefunction(script.find_password):
-        raise ConfigError([f"{path}: find_password must be an `async def`."])
-    return script

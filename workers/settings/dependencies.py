@@ -164,7 +164,7 @@ POLICY_REQUIREMENTS: Final[dict[tuple[str, str], str]] = {
     ("auth", "enabled"): "authorize save relay relay_to forward challenge",
     ("lookups", "enabled"): "http_get http_post",
     **{("tasks", name): "task" for name in ("processes", "threads", "at_once", "memory_mb")},
-    ("ratelimit", "pipes"): "rate_limit pipe",
+    ("ratelimit", "pipes"): "rate_limit",
     ("dialog", "profiles"): "join_profile profile_size",
     ("dialog", "profiles_no_value"): "join_profile profile_size",
     (GATEWAY_SET, "members"): "relay_to select_gateways gateway find_gateway record_to",

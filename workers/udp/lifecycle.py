@@ -28,7 +28,7 @@ from workers.udp.shutdown import (
 )
 
 if TYPE_CHECKING:
-    from proxy.api.request import Policy
+    from proxy.core.proxy_request import Policy
     from workers.runtime.child import ChildProcessContext
     from workers.udp.counter_publisher import WorkerCounterPublisher
     from workers.udp.dispatch import DrainingWorker

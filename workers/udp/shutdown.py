@@ -11,7 +11,7 @@ from proxy.dialog.billing.rejection_sources import REJECTED_AT_SHUTDOWN
 from proxy.limits.counters import DROPPED_DURING_SHUTDOWN, REJECTED_DURING_SHUTDOWN
 
 if TYPE_CHECKING:
-    from proxy.api.request import Policy
+    from proxy.core.proxy_request import Policy
     from proxy.shm.process_table import Counters
     from workers.runtime.child import ChildProcessContext
 

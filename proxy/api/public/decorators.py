@@ -273,8 +273,9 @@ def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandl
         async def clean_up(server: sipherd.Server) -> None:
             await server.sql_execute("DELETE FROM vouchers WHERE used = 1")
     """
-    schedule = make_schedule(seconds, tag)
-    return lambda handler: _register_handler("every", handler, options={"schedule": schedule})
+    if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
+        raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
+    return lambda handler: _register_handler("every", handler, options={"interval_s": seconds, "sharing_tag": tag})
 
 
 def password_source(handler: PasswordSource) -> PasswordSource:
@@ -402,17 +403,3 @@ def _register_handler(
     registration = HandlerRegistration(kind, handler, methods_or_events, options or {}, location)
     frame.f_globals.setdefault(HANDLER_LIST_GLOBAL_NAME, []).append(registration)
     return handler
-
-
-def make_schedule(seconds: float, tag: str) -> Callable[[TaskHandler], TaskHandler]:
-    """Return a decorator that stores the interval and the sharing tag in a periodic job."""
-    if not 1 <= seconds <= MAX_JOB_INTERVAL_S:
-        raise ValueError(f"every() takes 1 to {MAX_JOB_INTERVAL_S} seconds, not {seconds!r}")
-
-    def decorate(function: TaskHandler) -> TaskHandler:
-        if not inspect.iscoroutinefunction(function):
-            raise TypeError(f"@every({seconds}) must decorate an `async def`")
-        function.every = seconds, tag  # type: ignore[attr-defined]
-        return function
-
-    return decorate

@@ -85,7 +85,7 @@ class HandlerDispatcher:
     def route(self, request: ProxyRequest) -> Any:
         """Choose the policy's handler for a request, and return the awaitable that runs it."""
         try:
-            if request.last_hop and not _is_local_register_or_options(request):
+            if request.message.max_forwards == 0 and not _is_local_register_or_options(request):
                 return _make_default_action(request, 483)
             if request.in_dialog:
                 return self._route_in_dialog(request)

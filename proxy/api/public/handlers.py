@@ -7,6 +7,7 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from proxy.api.branch_hook import BranchHandler
+from proxy.api.periodic_tasks import PeriodicJob
 from proxy.api.policy_tasks import EventSubscriber
 from proxy.api.public.decorators import HandlerRegistration
 from proxy.api.public.dispatch import ANY_METHOD, CatchAllRequestDispatcher, HandlerDispatcher, InitialRequestHandler
@@ -64,7 +65,7 @@ class PolicyHandlers:
             _wrap_requestless_handler(item.function) for item in self._registered_handlers_of_kind("on_start")
         ]
         self.periodic_jobs = [
-            item.options["schedule"](_wrap_requestless_handler(item.function))
+            PeriodicJob(item.function.__name__, run=_wrap_requestless_handler(item.function), **item.options)
             for item in self._registered_handlers_of_kind("every")
         ]
         self.on_event: dict[str, list[EventSubscriber]] = {}

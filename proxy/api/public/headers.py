@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import cython
 
-from proxy.api.public.values import decode_text, encode_text, header_line
+from proxy.api.public.values import Uri, decode_text, encode_text, header_line
 from proxy.core.forwarding import ForwardingState
 from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.core.reply import Reply
@@ -87,7 +87,7 @@ class Headers:
             values = [part for value in values for part in split_commas(value)]
         return [decode_text(value) for value in values]
 
-    def add(self, name: str, value: str, *, below_added: bool = False) -> None:
+    def add(self, name: str, value: str | Uri, *, below_added: bool = False) -> None:
         """Add a line above the existing lines of a header.
 
         Args:
@@ -105,7 +105,7 @@ class Headers:
         else:
             self._writable_changes().add_first(encode_text(name), encode_text(value))
 
-    def append(self, name: str, value: str) -> None:
+    def append(self, name: str, value: str | Uri) -> None:
         """Add a line below the existing lines of a header.
 
         Raises:
@@ -168,7 +168,7 @@ class Headers:
             raise KeyError(name)
         return value
 
-    def __setitem__(self, name: str, value: str) -> None:
+    def __setitem__(self, name: str, value: str | Uri) -> None:
         self._writable_changes().replace(encode_text(name), encode_text(value))
 
     def __delitem__(self, name: str) -> None:

@@ -1,6 +1,6 @@
 cimport cython
 from proxy.api.public.accounts cimport get_with_settings
-from proxy.api.slots cimport known
+from proxy.api.known cimport known
 from proxy.core.async_operations cimport AsyncOperation
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
@@ -25,11 +25,11 @@ cdef class DigestAuthAwaitable:
     cdef ProxyRequest _request
     cdef bytes _realm
     cdef object _uses_www_authenticate
-    cdef bint _requires_matching_user, _wraps_user
+    cdef bint _requires_matching_user
 
 @cython.locals(awaitable=DigestAuthAwaitable)
 cpdef DigestAuthAwaitable make_authorization(
-    ProxyRequest request, bytes realm, object www, bint check_user, bint wraps_user
+    ProxyRequest request, bytes realm, object www, bint check_user
 )
 @cython.locals(is_register=bint, as_registrar=bint, user=User, throttle=PasswordThrottle)
 cdef object _try_authenticate_fast(ProxyRequest request, bytes realm, object use_401_challenge, bint check_user)

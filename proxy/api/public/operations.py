@@ -1,6 +1,6 @@
 """The policy operations that work on internal objects and bytes.
 
-`sipherd.Request` and `sipherd.Server` convert their arguments and results. The first policy API passes them unchanged.
+`sipherd.Request` and `sipherd.Server` convert their arguments and results.
 """
 
 from __future__ import annotations
@@ -75,20 +75,19 @@ class DigestAuthAwaitable:
     _realm: bytes | None
     _uses_www_authenticate: bool | None
     _requires_matching_user: bool
-    _wraps_user: bool
 
     def __await__(self) -> Generator[Any, Any, Any]:
         user = _try_authenticate_fast(
             self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
         )
         if user is not NotImplemented:
-            if user is None or not self._wraps_user:
+            if user is None:
                 return known(user)
             if (public_user := get_with_settings(self._request.worker, user)) is not None:
                 return known(public_user)
             return with_settings(self._request, _as_awaitable(user)).__await__()
         awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
-        return (with_settings(self._request, awaitable) if self._wraps_user else awaitable).__await__()
+        return with_settings(self._request, awaitable).__await__()
 
 
 async def _as_awaitable(user: User) -> User:
@@ -96,16 +95,15 @@ async def _as_awaitable(user: User) -> User:
 
 
 def make_authorization(
-    request: ProxyRequest, realm: bytes | None, www: bool | None, check_user: bool, wraps_user: bool
+    request: ProxyRequest, realm: bytes | None, www: bool | None, check_user: bool
 ) -> DigestAuthAwaitable:
-    """Return the awaitable that authenticates a request. With `wraps_user`, its result is a `sipherd.User`."""
+    """Return the awaitable that authenticates a request. Its result is a `sipherd.User`, or None."""
     request.has_unawaited_authorize = True
     awaitable = DigestAuthAwaitable.__new__(DigestAuthAwaitable)
     awaitable._request = request
     awaitable._realm = realm
     awaitable._uses_www_authenticate = www
     awaitable._requires_matching_user = check_user
-    awaitable._wraps_user = wraps_user
     return awaitable
 
 
@@ -223,10 +221,15 @@ def anchor_unless_redirected(
 
 
 async def start_transfer(
-    request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool, headers: Collection[str]
+    request: ProxyRequest,
+    cancel_on_hang_up: bool,
+    notify: str,
+    music: bytes,
+    renegotiate: bool,
+    headers: Collection[str],
 ) -> ProxyRequest | None:
     """Accept a REFER. Return the INVITE to the transfer target, or None if there is none to route."""
-    transfer = await accept_refer(request, on_leave, notify, music, renegotiate, headers)
+    transfer = await accept_refer(request, cancel_on_hang_up, notify, music, renegotiate, headers)
     if transfer is None:
         return None
     transferee_address = request.source, request.listener
@@ -255,18 +258,18 @@ def write_log(runner: PolicyRunner, event: str, level: str, fields: dict[str, ob
 
 
 def start_sql_query(
-    runner: PolicyRunner, statement: StrOrBytes, values: dict[str, SqlParameterValue], timeout: float, is_typed: bool
+    runner: PolicyRunner, statement: str, values: dict[str, SqlParameterValue], timeout: float
 ) -> Awaitable[SqlResult]:
-    """Start a read-only query. With `is_typed`, each value in the result carries its SQL type."""
+    """Start a read-only query. Each value in the result carries its SQL type."""
     if PolicySqlClient not in runner.worker.features:
         raise RuntimeError("this node has no databases")
     runner.enforce_async_operation_limit()
     sql_client = runner.worker.features[PolicySqlClient]
-    pending = sql_client.start_query(ensure_str(statement), values, timeout, is_typed)
+    pending = sql_client.start_query(ensure_str(statement), values, timeout)
     return MissingAwaitDetector("sql_query", pending)
 
 
-def open_table(runner: PolicyRunner, name: StrOrBytes) -> ScriptTable:
+def open_table(runner: PolicyRunner, name: str) -> ScriptTable:
     """Return the key-value table [tables.NAME]. Raise ValueError if there is none."""
     try:
         return (
@@ -285,13 +288,13 @@ def start_request(
     *,
     headers: bytes,
     body: StrOrBytes,
-    from_uri: StrOrBytes | None,
+    from_uri: bytes | None,
     to_uri: bytes,
     next_hop: bytes,
     timeout: float,
 ) -> Awaitable[OutgoingRequestResult]:
     """Send an out-of-dialog request. If `from_uri` is None, it is from this server."""
-    sender = b"sip:" + runner.worker.server_identity.default_host if from_uri is None else as_bytes(from_uri)
+    sender = b"sip:" + runner.worker.server_identity.default_host if from_uri is None else from_uri
     spec = OutgoingRequestParameters(method, uri, sender, headers, as_bytes(body), to_uri, next_hop)
     validate_request_spec(spec)
     runner.ensure_worker_owns_request()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, TypeVar, overload
 
-from proxy.api.public.values import decode_text, encode_text
+from proxy.api.public.values import Uri, decode_text, encode_text
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.dialog import Dialog as InternalDialog
 from proxy.dialog.states import DialogState
@@ -17,7 +17,7 @@ from proxy.sip.headers import split_commas
 
 DefaultValueT = TypeVar("DefaultValueT")
 _MAX_CALL_TIMEOUT_S = 315_360_000
-_DIALOG_STATE_NAMES = {
+_DIALOG_STATE_NAMES: dict[DialogState, Literal["trying", "early", "answered", "confirmed", "terminated"]] = {
     DialogState.UNCONFIRMED: "trying",
     DialogState.EARLY: "early",
     DialogState.CONFIRMED_NA: "answered",
@@ -87,7 +87,7 @@ class Dialog:
         return decode_text(self._dialog.call_id)
 
     @property
-    def state(self) -> str:
+    def state(self) -> Literal["trying", "early", "answered", "confirmed", "terminated"]:
         """The state: "trying", "early", "answered" (no ACK yet), "confirmed" or "terminated"."""
         return _DIALOG_STATE_NAMES[DialogState(self._dialog.state)]
 
@@ -172,7 +172,7 @@ class Dialog:
         value = self._dialog.variable(encode_text(name))
         return None if value is None else decode_text(value)
 
-    def set_variable(self, name: str, value: str | None) -> bool:
+    def set_variable(self, name: str, value: str | Uri | None) -> bool:
         """Set a dialog variable, or remove it if `value` is None.
 
         Returns:
@@ -253,10 +253,10 @@ class Table:
         self._table = table
 
     @overload
-    def get(self, key: str) -> str | int | None: ...
+    def get(self, key: str | Uri) -> str | int | None: ...
     @overload
-    def get(self, key: str, default: DefaultValueT) -> str | int | DefaultValueT: ...
-    def get(self, key: str, default: Any = None) -> Any:
+    def get(self, key: str | Uri, default: DefaultValueT) -> str | int | DefaultValueT: ...
+    def get(self, key: str | Uri, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent or has expired.
 
         Example:
@@ -265,7 +265,7 @@ class Table:
         value = self._table.get(encode_text(key))
         return default if value is None else _decode_table_value(value)
 
-    def set(self, key: str, value: str | int, seconds: float | None = None) -> bool:
+    def set(self, key: str | Uri, value: str | int, seconds: float | None = None) -> bool:
         """Store a value. `seconds` overrides the table's lifetime; 0 never expires.
 
         Returns:
@@ -280,7 +280,7 @@ class Table:
         """
         return self._table.set(encode_text(key), value, seconds)
 
-    def setdefault(self, key: str, value: str | int, seconds: float | None = None) -> str | int:
+    def setdefault(self, key: str | Uri, value: str | int, seconds: float | None = None) -> str | int:
         """Return the value of `key`, after storing `value` if it was absent, in one atomic step.
 
         Raises:
@@ -292,7 +292,7 @@ class Table:
         """
         return _decode_table_value(self._table.setdefault(encode_text(key), value, seconds))
 
-    def increment(self, key: str, by: int = 1, seconds: float | None = None) -> int:
+    def increment(self, key: str | Uri, by: int = 1, seconds: float | None = None) -> int:
         """Add to a counter atomically and return its new value.
 
         Each node keeps its own share of the count. Only `seconds` restarts this share's lifetime.
@@ -305,7 +305,7 @@ class Table:
         """
         return self._table.increment(encode_text(key), by, seconds)
 
-    def remove(self, key: str) -> bool:
+    def remove(self, key: str | Uri) -> bool:
         """Remove a key; return True if it had a value.
 
         Example:
@@ -313,7 +313,7 @@ class Table:
         """
         return self._table.remove(encode_text(key))
 
-    def __contains__(self, key: str) -> bool:
+    def __contains__(self, key: str | Uri) -> bool:
         return self.get(key) is not None
 
 

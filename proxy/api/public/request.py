@@ -134,7 +134,7 @@ class Request(RequestEditor):
             encoded_password = None if password is None else encode_text(password)
             awaitable = authenticate(self._request, encoded_realm, www, check_user, encoded_password, algorithms)
             return MissingAwaitDetector("authorize", with_settings(self._request, awaitable))
-        return make_authorization(self._request, encoded_realm, www, check_user, True)
+        return make_authorization(self._request, encoded_realm, www, check_user)
 
     def challenge(
         self, realm: str | None = None, *, www: bool | None = None, algorithms: Iterable[str] | None = None
@@ -297,7 +297,7 @@ class Request(RequestEditor):
         self,
         gateways: str | Routes,
         *,
-        key: str | None = None,
+        key: str | Uri | None = None,
         resource: str = "",
         turn: int | None = None,
         skip: Literal["unavailable", "unresponsive", "none"] = "unavailable",
@@ -449,7 +449,7 @@ class Request(RequestEditor):
         self,
         gateways: str | Routes | Gateway,
         *,
-        key: str | None = None,
+        key: str | Uri | None = None,
         max_attempts: int = 0,
         failover_on: Collection[int] | None = None,
         timeout: float | None = None,
@@ -721,8 +721,7 @@ class Request(RequestEditor):
             async def refer(request: sipherd.Request) -> None:
                 await request.transfer(music="sip:moh@192.0.2.20")
         """
-        on_leave = "cancel" if cancel_on_hang_up else "go on"
-        awaitable = transfer_call(self._request, on_leave, notify, music, renegotiate, headers)
+        awaitable = transfer_call(self._request, cancel_on_hang_up, notify, music, renegotiate, headers)
         return MissingAwaitDetector("transfer", awaitable)
 
     def record_to(
@@ -874,7 +873,7 @@ def to_public_request(request: ProxyRequest) -> Request:
 
 async def transfer_call(
     refer: ProxyRequest,
-    action_on_transferor_hang_up: str = "go on",
+    cancel_on_hang_up: bool = False,
     notify: str = "progress",
     music: str = "",
     renegotiate: bool = False,
@@ -882,11 +881,9 @@ async def transfer_call(
 ) -> None:
     """Perform the call transfer that a REFER requests.
 
-    The INVITE to the transfer target is routed by the policy. With
-    `action_on_transferor_hang_up="cancel"`, that INVITE is cancelled if the transferor hangs up
-    before it is answered. See `Request.transfer` for the other options.
+    The INVITE to the transfer target is routed by the policy. `Request.transfer` describes the options.
     """
-    call = await start_transfer(refer, action_on_transferor_hang_up, notify, as_bytes(music), renegotiate, headers)
+    call = await start_transfer(refer, cancel_on_hang_up, notify, as_bytes(music), renegotiate, headers)
     if call is not None:
         assert call.policy is not None
         await call.policy(call)

@@ -317,7 +317,7 @@ class Server:
         Example:
             result = await request.sql_query("SELECT * FROM blocked WHERE number = :n", n=number)
         """
-        return MappedAwaitable(start_sql_query(self._runner, statement, values, timeout, True), _to_public_sql_result)
+        return MappedAwaitable(start_sql_query(self._runner, statement, values, timeout), _to_public_sql_result)
 
     def sql_execute(self, statement: str, *, timeout: float = 1.0, **values: SqlValue) -> Awaitable[SqlChange]:
         """Run an INSERT, UPDATE, DELETE or REPLACE, even if the result is not awaited.

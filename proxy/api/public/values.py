@@ -456,7 +456,7 @@ class Target:
         """
         return self._target.methods & METHOD_BITS.get(method, OTHER_METHOD_BIT) > 0
 
-    def add_header(self, name: str, value: str) -> None:
+    def add_header(self, name: str, value: str | Uri) -> None:
         """Add a header line to the request for this target only.
 
         Raises:
@@ -629,7 +629,7 @@ def validate_and_encode_next_hop(uri: Uri | str | None) -> bytes:
     return parsed.raw
 
 
-def header_line(name: str, value: str) -> bytes:
+def header_line(name: str, value: str | Uri) -> bytes:
     """Format one header line; raise ValueError for an invalid name or a control character."""
     changes = HeaderChanges(None)  # type: ignore[arg-type]  # adding a line reads no message
     changes.add(encode_text(name), encode_text(value))

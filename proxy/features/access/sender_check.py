@@ -122,5 +122,5 @@ def _undo_policy_changes(request: ProxyRequest) -> None:
     forwarding.message, forwarding.request_uri = request.message, forwarding.addressed_uri
     forwarding.pending_header_changes, forwarding.headers_before_rewrite = None, {}
     forwarding.is_uri_set_by_policy = False
-    request._uri = request._values_stored_by_policy = request._parsed_sdp = None
+    request._uri = request._values_stored_by_policy = None
     request.rejected_by, request.fallback_response_status = b"", 0

@@ -14,6 +14,7 @@ from proxy.constants import VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
 from proxy.core.privacy import strip_identity_headers
+from proxy.core.proxy_request import make_proxy_request
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.account import extract_user_at_host
@@ -88,7 +89,6 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 INVITE_DELAY_AFTER_CANCEL_S: Final = 0.5
-_TRANSFEROR_HANG_UP_MODES: Final = ("go on", "cancel")
 _TRANSFER_NOTIFY_MODES: Final = ("progress", "result", "never")
 _HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
@@ -142,7 +142,7 @@ class AcceptedTransfer:
         if state.moh_uri and (transfer_call := transfer.load_dialog()) is not None:
             music = MusicOnHold(transfer, find_transferee(transfer_call, state))
             if state.moh_uri != _HOLD_WITHOUT_MUSIC:
-                self._start_music_on_hold(music, type(call))
+                self._start_music_on_hold(music)
             elif state.sdp_offered_to_target:
                 sdp = transfer.bridged_calls.hold_sdp(state.sdp_offered_to_target)
                 music.divert_transferee(
@@ -175,7 +175,7 @@ class AcceptedTransfer:
             dialog.update_or_retry(store_transferor)
         return dialog
 
-    def _start_music_on_hold(self, music: MusicOnHold, request_class: type[ServerRequest]) -> None:
+    def _start_music_on_hold(self, music: MusicOnHold) -> None:
         """Call the music-on-hold server on behalf of the transferee, unless that call has already been made."""
         transfer, state, worker = self.transfer_handler, self.transfer_state, self.transfer_handler.worker
         tag = _derive_tag(worker, b"music " + state.target_call_key)
@@ -194,7 +194,7 @@ class AcceptedTransfer:
 
         def invite_media_server(offer: bytes) -> None:
             invite = _build_transfer_invite(transfer, state, transferee, key, ReferTarget(state.moh_uri), offer)
-            call = request_class(worker, invite, self.transferee_address, state.refer_listener_id)
+            call = make_proxy_request(worker, invite, self.transferee_address, state.refer_listener_id)
             if (dialog := self._invite(call, b"", music.on_server_result)) is not None:
                 prepare_conversion_of_offer(worker, dialog, invite, "")
                 call.forwarding.topology_hiding_state = _inherited_topology_hiding(transferee)
@@ -207,16 +207,16 @@ class AcceptedTransfer:
 
 
 async def accept_refer(
-    request: ProxyRequest, on_leave: str, notify: str, music: bytes, renegotiate: bool, headers: Collection[str]
+    request: ProxyRequest, cancels: bool, notify: str, music: bytes, renegotiate: bool, headers: Collection[str]
 ) -> AcceptedTransfer | None:
     """Validate a REFER and start the transfer that it requests.
 
     Return the transfer, with the INVITE to the transfer target ready to be routed. Return None if
     the REFER was rejected, or if no INVITE is needed, as in an attended transfer.
 
-    This implements `Request.transfer`, which documents the options.
+    This implements `Request.transfer`, which documents the options. `cancels` is its `cancel_on_hang_up`.
     """
-    _validate_transfer_options(on_leave, notify, music)
+    _validate_transfer_options(notify, music)
     patterns = allowed_header_patterns(headers)
     worker = request.worker
     if CallTracker not in worker.features:
@@ -245,9 +245,7 @@ async def accept_refer(
     # Microsoft Teams expects the new call at its own host
     is_phone = gateway is None or not gateway.advertised_hostport
     refer_target = parse_refer_to(request.message, domains, user, is_phone) or refer_target
-    transfer_state = TransferState(
-        cancels_on_transferor_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
-    )
+    transfer_state = TransferState(cancels_on_transferor_hangup=int(cancels), final_notify_only=int(notify == "result"))
     transfer_state.needs_transferee_offer, transfer_state.refer_to_headers = int(renegotiate), header_lines
     transfer_state.sends_bye_to_transferor, transfer_state.moh_uri = int(notify == "never"), music
     consultation = await find_consultation_call(request, bridged_calls, refer_target.replaces, user)
@@ -264,9 +262,7 @@ async def accept_refer(
     return _start_transfer(request, bridged_calls, refer_target, user, transfer_state)
 
 
-def _validate_transfer_options(on_leave: str, notify: str, music: bytes) -> None:
-    if on_leave not in _TRANSFEROR_HANG_UP_MODES:
-        raise ValueError(f"on_leave must be {' or '.join(_TRANSFEROR_HANG_UP_MODES)}, not {on_leave!r}")
+def _validate_transfer_options(notify: str, music: bytes) -> None:
     if notify not in _TRANSFER_NOTIFY_MODES:
         raise ValueError(f"notify must be {' or '.join(_TRANSFER_NOTIFY_MODES)}, not {notify!r}")
     if music not in (b"", _HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):

@@ -323,7 +323,7 @@ async def _relay_peer_request_to_bindings(request: ProxyRequest) -> None:
     if _FAILOVER_ROUTE_PARAM not in _read_routes(request.message):
         request.relay(targets)
         return
-    outcome = await request.relay(targets, silence=request.worker.dns_failover_timeout_s) if targets else None
+    outcome = await request.relay(targets, None, request.worker.dns_failover_timeout_s) if targets else None
     if outcome is None or (outcome.status >= 300 and outcome.response is None and not request.cancelled):
         request.failure_cause = causes.CONNECTION_CLOSED
         request.reply(STATUS_FLOW_FAILED)

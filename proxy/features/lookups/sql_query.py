@@ -26,7 +26,6 @@ SqlParameterValue = str | bytes | int | float | None
 StorageRequestSender = Callable[[int, FieldValues, AsyncOperation, float], None]
 
 _QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
-_QUERY_KIND_WITH_BYTES_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY)
 _QUERY_KIND_WITH_TYPED_VALUES: Final = int(QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
 FAILURE_TEXT_BY_QUERY_STATUS: Final = {
     QueryStatus.ANSWERED: "",
@@ -41,7 +40,6 @@ _FORBIDDEN_IN_QUERY_PATTERN: Final = re.compile(r"['\"\\;#]|--|/\*|\bINTO\b|\bFO
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 _FORBIDDEN_IN_WRITE_PATTERN: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
 PLACEHOLDER_PATTERN: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
-_TYPE_CAST_PATTERN: Final = re.compile(r"::(\w+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,28 +125,15 @@ class PolicySqlClient:
         self.counters.add(POLICY_SQL_FAILURES, 1)
         self.log.warning("SQL query failed", reason=reason)
 
-    def start_query(
-        self,
-        statement: str,
-        values: dict[str, SqlParameterValue],
-        timeout_s: float,
-        preserve_column_types: bool = False,
-    ) -> PendingSqlQuery:
+    def start_query(self, statement: str, values: dict[str, SqlParameterValue], timeout_s: float) -> PendingSqlQuery:
         """Start a read-only SQL query, and return an awaitable for its result.
 
-        `values` fills the placeholders, and `timeout_s` is the timeout. With
-        `preserve_column_types`, the result's values carry their types; otherwise they are plain
-        bytes.
+        `values` fills the placeholders, and `timeout_s` is the timeout. The result's values carry their types.
         """
         fields = encode_sql_query(statement, values, timeout_s)
         self.counters.add(POLICY_SQL_QUERIES, 1)
         pending = PendingSqlQuery(self)
-        self.storage_request_sender(
-            _QUERY_KIND_WITH_TYPED_VALUES if preserve_column_types else _QUERY_KIND_WITH_BYTES_VALUES,
-            fields,
-            pending,
-            timeout_s,
-        )
+        self.storage_request_sender(_QUERY_KIND_WITH_TYPED_VALUES, fields, pending, timeout_s)
         return pending
 
     def start_write(self, statement: str, values: dict[str, SqlParameterValue], seconds: float) -> PendingSqlWrite:
@@ -190,11 +175,8 @@ def encode_sql_query(
         raise ValueError(f"a query is limited to {MAX_SQL_STATEMENT_BYTES} characters and {MAX_SQL_PARAMS} values")
     placeholders = _validate_statement(statement, is_read_only)
     if values.keys() != placeholders:
-        # Released policies had to pass a dummy value for the type name of each cast.
-        parameter_names = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
-        if parameter_names != set(values):
-            mismatched = ", ".join(sorted(parameter_names ^ set(values)))
-            raise ValueError(f"the query's placeholders and the given values do not match: {mismatched}")
+        mismatched = ", ".join(sorted(placeholders ^ set(values)))
+        raise ValueError(f"the query's placeholders and the given values do not match: {mismatched}")
     fields: FieldValues = [b"%d" % round(timeout_s * 1_000), statement.encode()]
     for name, value in values.items():
         fields.append(name.encode())

@@ -106,8 +106,9 @@ async def pick_up_local_call(request: ProxyRequest, aor: bytes, pickup_aor: byte
     hiding_state = read_hiding_state(call_role.callee_leg)
     if hiding_state is not None:
         replaces = encrypt_dialog_ids_in_header(worker.branch_and_route_signer, hiding_state, False, replaces)
-    request.add_header(b"Replaces", replaces)
-    request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
+    changes = request.forwarding.header_changes()
+    changes.add(b"Replaces", replaces)
+    changes.add(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
     return True
 

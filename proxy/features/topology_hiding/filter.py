@@ -33,7 +33,7 @@ class TopologyHiding(TopologyHidingHooks):
 
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        # the policy calls hide() or stand_between() somewhere
+        # the policy calls hide_topology() or b2bua() somewhere
         self.policy_uses_topology_hiding = False
         # the response that was restored last, which is usually rewritten next, and its token
         self._last_restored_response: Message | None = None

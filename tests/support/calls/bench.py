@@ -9,9 +9,9 @@ from typing import Any
 
 import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
+from proxy.api.background_task import PolicyBackgroundTask
 from proxy.api.public.server import create_public_server_api
 from proxy.api.public.values import to_public_target
-from proxy.api.server import PolicyBackgroundTask
 from proxy.core.async_operations import AsyncOperation, RunningAsyncOperations
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record

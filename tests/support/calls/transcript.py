@@ -46,8 +46,7 @@ SIGNATURE = re.compile(r"(;did=|;k=|;tag=|nonce=\")[0-9a-f.-]{8,}")
 class Transcript:
     """The interpreter state of one transcript."""
 
-    def __init__(self, policies: Path = EXAMPLES) -> None:
-        self.policies = policies
+    def __init__(self) -> None:
         self.kits: list[PolicyKit] = []
         self.printed_headers: list[str] = []
         self.requests: dict[str, Sent] = {}
@@ -89,7 +88,7 @@ class Transcript:
         profile_names = [] if profiles == "none" else profiles.split(",")
         settings = tomllib.loads((EXAMPLES / f"{script}.toml").read_text())
         gateways = settings.get("gateways")
-        path = self.policies / f"{script}.py"
+        path = EXAMPLES / f"{script}.py"
         self.kits.append(PolicyKit(path, users=passwords, profiles=profile_names, gateways=gateways))
         return []
 

@@ -32,7 +32,7 @@ def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     handlers = PolicyHandlers(
         [HandlerRegistration(*item, (), {}, "") for item in by_decorator.items() if item[1]], names
     )
-    return RoutingScript(handlers.route, handlers.on_reply, referenced_identifiers=names, handlers=handlers)
+    return RoutingScript(handlers, referenced_identifiers=names)
 
 
 def use_policy(world: FakeWorker, policy: Policy) -> None:

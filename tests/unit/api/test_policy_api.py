@@ -272,7 +272,7 @@ def test_remove_auto_answer_strips_intercom_headers(kit: KitFactory, line: str, 
     harness = kit("assert request.remove_auto_answer() == 2\n" + TO_BOB)
     lines = f"{line}\n    {line}\n    Alert-Info: <tone>,<bell>\n    X-Odd:"
     sent = only_message(harness.receive(INVITE.replace("X-Odd:", lines, 1)), "INVITE").message
-    remaining = [value for value in sent.named(line.partition(":")[0]) if b"<tone>" not in value]
+    remaining = [value for value in sent.named(line.partition(":")[0].encode()) if b"<tone>" not in value]
     assert [value.decode().partition(";")[2] for value in remaining] == ([left] * 2 if left else [])
     assert sent.named(b"Alert-Info") == [b"<tone>,<bell>"]
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
+from proxy.api.background_task import PolicyBackgroundTask
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.api.public.server import create_public_server_api
-from proxy.api.server import PolicyBackgroundTask
 from proxy.core.async_operations import AsyncOperation
 from proxy.features.lookups.http_lookup import HttpLookupClient, HttpResult
 from proxy.features.policy_tools.services import PolicyServices

@@ -56,7 +56,7 @@ HEADERS = {302: {"Contact": "<sip:carol@example.com>"}, 407: {"Proxy-Authenticat
 
 
 def random_policy(rng: random.Random) -> str:
-    """Generate a random body for `on_request`."""
+    """Generate a random body for the handler."""
     lines = ["if request.method == 'REGISTER': return request.save()", "outcome = None"]
     for _ in range(rng.randint(1, 6)):
         step, targets, limit = map(rng.choice, (STEPS, TARGETS, LIMITS))

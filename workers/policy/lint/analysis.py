@@ -15,30 +15,29 @@ from pathlib import Path
 from types import FunctionType
 from typing import Final, NamedTuple
 
-from proxy.api.public import request as public_request
-from proxy.api.public import server as public_server
 from proxy.api.public.decorators import PARAMETERS_BY_HANDLER_KIND
-from proxy.api.server import Server
-from proxy.core.reply import Reply
-from proxy.routing.request import Request
-from workers.policy.lint.api_types import AttributeOrMethodTypeInfo, FunctionNode, describe_class_members
+from proxy.api.public.request import Request
+from proxy.api.public.server import Server
+from workers.policy.lint.api_types import AttributeOrMethodTypeInfo, FunctionNode, ValueSet, describe_class_members
 from workers.policy.policy_code import read_script_source
 from workers.policy.policy_script import RoutingScript
 
-HANDLER_PARAMETER_TYPES: Final = {
-    "on_request": (Request,),
-    "on_reply": (Request, Reply),
-    "find_password": (Server, bytes, bytes),
-}
-# for handlers whose parameter names do not follow from their types
-HANDLER_PARAMETER_NAMES: Final = {"find_password": "server, name, realm"}
-_POLICY_API_CLASS_BY_NAME: Final = {each.__name__: each for each in (Server, Request, Reply)}
-# the classes of both APIs whose methods may need `await` or a setting
-API_REQUEST_CLASSES: Final = (Request, public_request.Request)
-API_SERVER_AND_REQUEST_CLASSES: Final = (Server, public_server.Server, *API_REQUEST_CLASSES)
+# the classes whose methods may need `await` or a setting
+API_SERVER_AND_REQUEST_CLASSES: Final = (Server, Request)
 API_CLASS_BY_ANNOTATION_NAME: Final = {
     kind.__name__: kind for each in PARAMETERS_BY_HANDLER_KIND.values() for kind in each.values() if kind is not str
 }
+Finding = tuple[ast.expr, str]  # a message and the node that it concerns
+
+
+class _LoopItem(ast.expr):
+    """A node for the value that a `for` takes from `sequence`, which has no expression in the source."""
+
+    _fields = ("sequence",)
+    sequence: ast.expr
+
+    def __init__(self, sequence: ast.expr) -> None:
+        self.sequence = sequence
 
 
 class ParsedSource(NamedTuple):
@@ -57,12 +56,10 @@ class ScriptAnalysis:
     """
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
-        self.are_handlers_found_by_name = script.handlers is None
         self.has_tasks = bool(script.tasks)
-        registrations = () if script.handlers is None else script.handlers.registered_handlers
         # the decorator of each handler, by the file and line at which its definition starts
         self._decorator_by_file_and_line = {
-            _definition_location(item.function): item.decorator_name for item in registrations
+            _definition_location(item.function): item.decorator_name for item in script.handlers.registered_handlers
         }
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
         for file, names in script.local_modules.items():
@@ -78,7 +75,7 @@ class ScriptAnalysis:
         self._assigned_names: dict[ast.AST, set[str]] = {}  # the locals that are assigned to
         # values assigned to each local; None if unknown
         self._values_assigned_to_locals: dict[ast.AST, dict[str, list[ast.expr | None]]] = {}
-        self._type_by_node: dict[ast.AST, type | None] = {}
+        self._values_by_node: dict[ast.AST, ValueSet | None] = {}
         self.parameter_types: dict[ast.AST, dict[str, type]] = {}
         self.call_nodes: list[ast.Call] = []
         # reads of each function's variables
@@ -141,12 +138,8 @@ class ScriptAnalysis:
         elif isinstance(node, FunctionNode):
             first_line = min([node.lineno, *(item.lineno for item in node.decorator_list)])
             self._functions[str(source.path), first_line] = node
-            is_handler = source is self.sources[0] and node in source.tree.body
             decorator = self._decorator_by_file_and_line.get((str(source.path), first_line), "")
-            if self.are_handlers_found_by_name:
-                self.parameter_types[node] = _parameter_types_by_handler_name(node, is_handler)
-            else:
-                self.parameter_types[node] = _parameter_types_by_decorator(node, decorator)
+            self.parameter_types[node] = _parameter_types_by_decorator(node, decorator)
             enclosing = self.enclosing_function(node)
             self._local_names.setdefault(enclosing, set()).add(node.name)
             self._nested_functions.setdefault((enclosing, node.name), node)
@@ -157,12 +150,24 @@ class ScriptAnalysis:
             function = self.enclosing_function(node)
             self._local_names.setdefault(function, set()).add(node.id)
             self._assigned_names.setdefault(function, set()).add(node.id)
-            parent = self._parents[node]
-            assignment = parent if isinstance(parent, ast.Assign | ast.AnnAssign | ast.NamedExpr) else None
-            self._record_assignment(node, node.id, None if assignment is None else assignment.value)
+            self._record_assignment(node, node.id, self._find_assigned_value(node))
         # names bound by `except` and `case`
         elif isinstance(name := getattr(node, "name", None), str):
             self._record_assignment(node, name)
+
+    def _find_assigned_value(self, target: ast.expr) -> ast.expr | None:
+        """Return the expression that is assigned to `target`; None if it is unknown."""
+        match self._parents[target]:
+            case ast.For(iter=sequence) | ast.comprehension(iter=sequence):
+                return _LoopItem(sequence)
+            case ast.Assign(value=value) | ast.AnnAssign(value=value) | ast.NamedExpr(value=value):
+                return value
+            case ast.Tuple(elts=targets) as unpacking:
+                values = self._find_assigned_value(unpacking)
+                if isinstance(values, ast.Tuple) and len(values.elts) == len(targets):
+                    has_star = any(isinstance(each, ast.Starred) for each in (*targets, *values.elts))
+                    return None if has_star else values.elts[targets.index(target)]
+        return None
 
     def _record_assignment(self, node: ast.AST, name: str, value: ast.expr | None = None) -> None:
         """Record that the local variable `name` is assigned the expression `value` in the function
@@ -220,29 +225,54 @@ class ScriptAnalysis:
 
         The expression may still evaluate to None.
         """
-        if node not in self._type_by_node:
-            # stops the recursion for a variable defined in terms of itself
-            self._type_by_node[node] = None
-            self._type_by_node[node] = self._infer_type(node)
-        return self._type_by_node[node]
+        values = self.infer_values(node)
+        return None if values is None else values.only_type
 
-    def _infer_type(self, node: ast.expr) -> type | None:
-        if isinstance(node, ast.Name):
-            values = self._values_assigned_to_locals.get(self.defining_scope(node), {}).get(node.id, [])
-            value = values[0] if len(values) == 1 else None
-            return self.infer_api_class(node) or (None if value is None else self.infer_expression_type(value))
-        if isinstance(node, ast.NamedExpr):
-            return self.infer_expression_type(node.value)
-        if isinstance(node, ast.Subscript) and (object_type := self.infer_expression_type(node.value)) in (bytes, str):
-            return int if object_type is bytes and not isinstance(node.slice, ast.Slice) else object_type
+    def infer_values(self, node: ast.expr) -> ValueSet | None:
+        """Return the values that an expression can have if it derives from the policy API; else None."""
+        if node not in self._values_by_node:
+            # stops the recursion for a variable defined in terms of itself
+            self._values_by_node[node] = None
+            self._values_by_node[node] = self._infer_values(node)
+        return self._values_by_node[node]
+
+    def _infer_values(self, node: ast.expr) -> ValueSet | None:
+        match node:
+            case ast.Name(id=name):
+                if kind := self.infer_api_class(node):
+                    return ValueSet((kind,))
+                assigned = self._values_assigned_to_locals.get(self.defining_scope(node), {}).get(name, [])
+                return self.infer_values(assigned[0]) if len(assigned) == 1 and assigned[0] else None
+            case ast.NamedExpr(value=value):
+                return self.infer_values(value)
+            case _LoopItem(sequence=sequence):
+                container = self.infer_values(sequence)
+                return container.element if container and container.is_sequence else None
+            case ast.Subscript(value=value, slice=index) if container := self.infer_values(value):
+                if isinstance(index, ast.Slice) or container.only_type is str:
+                    return container._replace(literals=())
+                return ValueSet((int,)) if container.only_type is bytes else container.element
+            case ast.Call(func=ast.Attribute(value=value, attr="get"), args=[_, *default], keywords=[]):
+                return self._infer_mapping_value(self.infer_values(value), default)
+        return self._infer_member_values(node)
+
+    def _infer_mapping_value(self, mapping: ValueSet | None, default: list[ast.expr]) -> ValueSet | None:
+        """Return the results of `mapping.get(key, *default)`."""
+        element = None if mapping is None else mapping.element
+        if element is None or (default and not isinstance(self.static_value(default[0]), element.types)):
+            return None
+        return element
+
+    def _infer_member_values(self, node: ast.expr) -> ValueSet | None:
+        """Return the values of an attribute, or the results of a method's call, which may be awaited."""
         is_awaited = isinstance(node, ast.Await)
         call = node.value if isinstance(node, ast.Await) else node
         member = self.resolve_api_member(call.func if isinstance(call, ast.Call) else call)
-        if member is None or isinstance(call, ast.Call) == (member.signature is None):
+        if member is None or member.result is None or isinstance(call, ast.Call) == (member.signature is None):
             return None
         # awaiting such a result returns the result itself
-        is_awaitable = hasattr(member.result_type, "__await__")
-        return member.result_type if is_awaited == member.is_awaitable or is_awaitable else None
+        is_awaitable = hasattr(member.result.only_type, "__await__")
+        return member.result if is_awaited == member.is_awaitable or is_awaitable else None
 
     def resolve_api_member(self, node: ast.expr) -> AttributeOrMethodTypeInfo | None:
         """Return the signature and type of a policy API attribute, or None if unknown."""
@@ -254,6 +284,9 @@ class ScriptAnalysis:
         """Return the value of an expression if it is known without running it, else None."""
         if isinstance(node, ast.Constant):
             return node.value
+        if isinstance(node, ast.UnaryOp) and isinstance(node.op, ast.USub):
+            number = self.static_value(node.operand)
+            return -number if isinstance(number, int | float) else None
         if isinstance(node, ast.Name):
             owner = self.defining_scope(node)
             if not isinstance(owner, ast.Module):
@@ -339,31 +372,4 @@ def _parameter_types_by_decorator(function: FunctionNode, decorator: str) -> dic
         annotation = ast.unparse(parameter.annotation).strip("'") if parameter.annotation else ""
         if kind := API_CLASS_BY_ANNOTATION_NAME.get(annotation.removeprefix("sipherd.")):
             types[parameter.arg] = kind
-    return types
-
-
-def _is_periodic_job_decorator(decorator: ast.expr) -> bool:
-    """Return True if a decorator is `@every(...)`, which makes a function periodic."""
-    return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
-
-
-def _parameter_types_by_handler_name(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
-    """Return the policy API class of each parameter of `function` for which it is known, by parameter name.
-
-    For a module-level function (`is_top_level`) with a handler's name, such as `on_request`, the
-    classes follow from the parameters' positions. The first parameter of an `@every` task is the
-    `Server`. For other functions, the type annotations are used.
-    """
-    arguments = [*function.args.posonlyargs, *function.args.args]
-    if is_top_level and function.name in HANDLER_PARAMETER_TYPES:
-        kinds = HANDLER_PARAMETER_TYPES[function.name]
-        pairs = zip(arguments, kinds, strict=False)
-        return {parameter.arg: kind for parameter, kind in pairs if kind is not bytes}
-    if any(map(_is_periodic_job_decorator, function.decorator_list)):
-        return {parameter.arg: Server for parameter in arguments[:1]}
-    types: dict[str, type] = {}
-    for parameter in (*arguments, *function.args.kwonlyargs):
-        name = getattr(parameter.annotation, "id", getattr(parameter.annotation, "value", None))
-        if isinstance(name, str) and name in _POLICY_API_CLASS_BY_NAME:
-            types[parameter.arg] = _POLICY_API_CLASS_BY_NAME[name]
     return types

@@ -30,14 +30,45 @@ _CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*
 _NO_DEFAULT: Final = Parameter.empty
 
 
+class ValueSet(NamedTuple):
+    """The values that an expression can have."""
+
+    types: tuple[type, ...]
+    is_optional: bool = False  # it can also be None
+    literals: tuple[object, ...] = ()  # all its values, if they are few
+    bounds: tuple[int, int] | None = None  # the lowest and the highest number
+    element: ValueSet | None = None  # the items of a list or tuple, or the values of a mapping
+
+    @property
+    def only_type(self) -> type | None:
+        """The class of all values but None; None if there are several."""
+        return self.types[0] if len(self.types) == 1 else None
+
+    @property
+    def is_sequence(self) -> bool:
+        """True for a list or a tuple."""
+        return self.only_type in (list, tuple)
+
+
+# What the annotations of the policy API cannot say: the range of a number, by the name of its class and property.
+BOUNDS_BY_MEMBER: Final = {
+    "RequestFields.source_group": (0, 2**32 - 1),
+    "RequestFields.max_forwards": (0, 2**32 - 1),
+    "Uri.port": (1, 65_535),
+    "Snapshot.via_port": (1, 65_535),
+    "Target.q": (0, 1),
+}
+_ELEMENT_BY_MAPPING_NAME: Final = {"Headers": ValueSet((str,)), "Table": ValueSet((str, int))}
+
+
 class AttributeOrMethodTypeInfo(NamedTuple):
     """What the linter knows about an attribute or method of a class.
 
-    `result_type` is the attribute's type or the method's return type, or None if it is unknown.
-    Only a method has a `signature`.
+    `result` has the attribute's values or the method's results, or is None if they are unknown.
+    Only a method has a `signature`, whose annotations are a `ValueSet` or None.
     """
 
-    result_type: type | None = None
+    result: ValueSet | None = None
     signature: Signature | None = None
     is_awaitable: bool = False  # the result must be awaited
     is_read_only: bool = False  # a property without a setter
@@ -52,7 +83,7 @@ def describe_class_members(cls: type) -> dict[str, AttributeOrMethodTypeInfo]:
     if cls in (bytes, str):
         changed = {"decode": str, "encode": bytes} | dict.fromkeys(_TYPE_PRESERVING_METHODS, cls)
         methods = (name for name in dir(cls) if callable(getattr(cls, name)))
-        return {name: AttributeOrMethodTypeInfo(changed.get(name), Signature()) for name in methods}
+        return {name: AttributeOrMethodTypeInfo(_values_of(changed.get(name)), Signature()) for name in methods}
     if not cls.__module__.startswith(SIPHERD_MODULE_PREFIXES):
         return members
     for base in reversed(cls.__bases__):
@@ -95,7 +126,7 @@ def _parse_public_fields_from_pxd(
     """
     _, _, body = text.partition(f"cdef class {owner.__name__}")
     return {
-        name.strip(): AttributeOrMethodTypeInfo(_find_class_by_name(kind, owner, names))
+        name.strip(): AttributeOrMethodTypeInfo(_values_of(_find_class_by_name(kind, owner, names)))
         for kind, name_list in _PXD_FIELD_PATTERN.findall(body.partition("\ncdef class ")[0])
         for name in name_list.split(",")
     }
@@ -129,12 +160,13 @@ def _members_defined_in_class_body(
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
             yield (node.target.id, AttributeOrMethodTypeInfo(_resolve_annotation(node.annotation, owner, names)[0]))
         elif isinstance(node, FunctionNode):
-            result_type, is_awaited = _resolve_annotation(node.returns, owner, names)
+            result, is_awaited = _resolve_annotation(node.returns, owner, names)
+            result = result and result._replace(bounds=BOUNDS_BY_MEMBER.get(f"{owner.__name__}.{node.name}"))
             decorators = [ast.unparse(item) for item in node.decorator_list]
             if f"{node.name}.setter" in decorators:
                 continue
             if any(isinstance(item, ast.Name) and "prop" in item.id for item in node.decorator_list):
-                yield (node.name, AttributeOrMethodTypeInfo(result_type, is_read_only=node.name not in with_setter))
+                yield (node.name, AttributeOrMethodTypeInfo(result, is_read_only=node.name not in with_setter))
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {
@@ -143,31 +175,46 @@ def _members_defined_in_class_body(
                 }
                 yield (
                     node.name,
-                    AttributeOrMethodTypeInfo(result_type, _build_method_signature(node.args, kinds), is_awaited),
+                    AttributeOrMethodTypeInfo(result, _build_method_signature(node.args, kinds), is_awaited),
                 )
 
 
-def _resolve_annotation(node: ast.expr | None, owner: type, names: Mapping[str, str]) -> tuple[type | None, bool]:
-    """Return the class that a type annotation names, and whether the annotated value is awaitable.
+def _resolve_annotation(node: ast.expr | None, owner: type, names: Mapping[str, str]) -> tuple[ValueSet | None, bool]:
+    """Return the values that a type annotation allows, and whether the annotated value is awaitable.
 
-    `| None` is ignored, and for an awaitable the class is that of its result. The class is None if
-    it cannot be determined.
+    For an awaitable, the values are those of its result. They are None if they cannot be determined.
 
     Args:
         owner: The class in whose source code the annotation appears.
         names: The module from which that source file imports each name.
     """
-    if isinstance(node, ast.Constant) and isinstance(node.value, str):
-        node = ast.parse(node.value, mode="eval").body
-    if isinstance(node, ast.BinOp):
-        parts = [item for item in (node.left, node.right) if not isinstance(item, ast.Constant)]
-        return _resolve_annotation(parts[0], owner, names) if len(parts) == 1 else (None, False)
-    if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Name):
-        if node.value.id not in _AWAITABLE_TYPES:
-            return _resolve_annotation(node.value, owner, names)
-        last = node.slice.elts[-1] if isinstance(node.slice, ast.Tuple) else node.slice
-        return _resolve_annotation(last, owner, names)[0], True
-    return (_find_class_by_name(node.id, owner, names) if isinstance(node, ast.Name) else None), False
+    match node:
+        case ast.Constant(value=str(text)):
+            return _resolve_annotation(ast.parse(text, mode="eval").body, owner, names)
+        case ast.BinOp(left=left, right=ast.Constant(value=None)):
+            values, is_awaitable = _resolve_annotation(left, owner, names)
+            return values and values._replace(is_optional=True), is_awaitable
+        case ast.BinOp(left=left, right=right):
+            first, second = (_resolve_annotation(part, owner, names)[0] for part in (left, right))
+            return first and second and ValueSet(first.types + second.types), False
+        case ast.Subscript(value=ast.Name(id=name) as generic, slice=inner):
+            arguments = inner.elts if isinstance(inner, ast.Tuple) else [inner]
+            if name == "Literal":
+                literals = tuple(map(ast.literal_eval, arguments))
+                return ValueSet((type(literals[0]),), literals=literals), False
+            is_uniform = name != "tuple" or ast.unparse(arguments[-1]) == "..."
+            element = _resolve_annotation(arguments[0 if name == "tuple" else -1], owner, names)[0]
+            if name in _AWAITABLE_TYPES:
+                return element, True
+            values = _resolve_annotation(generic, owner, names)[0]
+            return values and values._replace(element=element if is_uniform else None), False
+        case ast.Name(id=name):
+            return _values_of(_find_class_by_name(name, owner, names)), False
+    return None, False
+
+
+def _values_of(kind: type | None) -> ValueSet | None:
+    return None if kind is None else ValueSet((kind,), element=_ELEMENT_BY_MAPPING_NAME.get(kind.__name__))
 
 
 def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> type | None:
@@ -182,7 +229,7 @@ def _find_class_by_name(name: str, owner: type, names: Mapping[str, str]) -> typ
     return resolved if isinstance(resolved, type) else None
 
 
-def _build_method_signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
+def _build_method_signature(arguments: ast.arguments, parameter_types: Mapping[str, ValueSet | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     positional = arguments.posonlyargs + arguments.args
     first_optional = len(positional) - len(arguments.defaults)

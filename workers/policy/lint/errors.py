@@ -1,6 +1,6 @@
 """Lint errors in a routing script: code that loads but is certain to fail when it runs.
 
-Only definite errors are reported: undefined names, wrong handler signatures, attributes and
+Only definite errors are reported: undefined names, hidden modules, attributes and
 arguments that the policy API does not have, missing `await`, and features that the configuration
 does not enable.
 """
@@ -21,17 +21,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
 from proxy.features.tasks.task import Task
-from workers.policy.converted_policy import header_order_warnings
-from workers.policy.lint.analysis import (
-    API_SERVER_AND_REQUEST_CLASSES,
-    HANDLER_PARAMETER_NAMES,
-    HANDLER_PARAMETER_TYPES,
-    ScriptAnalysis,
-)
+from workers.policy.lint.analysis import API_SERVER_AND_REQUEST_CLASSES, ScriptAnalysis
 from workers.policy.lint.api_types import describe_class_members
 from workers.policy.lint.blocking_calls import task_warnings
 from workers.policy.lint.destinations import unprotected_server_warnings
-from workers.policy.lint.likely_bugs import find_lint_warnings, is_starred_argument
+from workers.policy.lint.hidden_modules import find_hidden_modules
+from workers.policy.lint.likely_bugs import find_likely_bugs
 from workers.policy.lint.open_relay import find_open_relays
 from workers.policy.lint.recording import find_recording_warnings, list_recording_arguments
 from workers.policy.local_modules import walk_code_objects
@@ -75,12 +70,9 @@ def lint_script(code: bytes, script: RoutingScript, path: Path, config: Config |
         config: If given, also report features that the script uses but this configuration lacks.
     """
     analysis = ScriptAnalysis(script, path)
-    errors = [
-        *_find_wrong_handler_signatures(script, path),
-        *_find_missing_awaits(analysis),
-        *_find_invalid_api_calls(analysis),
-    ]
+    errors = [*_find_missing_awaits(analysis), *_find_invalid_api_calls(analysis)]
     policy = PolicyCode.decode(code)
+    errors += [LintError(file, 1, message) for file, message in find_hidden_modules(policy, script, path)]
     errors += _find_undefined_names(policy.script, script.namespace, path)
     for name, (module_file, module_code) in policy.modules.items():
         if name in script.importer.modules and isinstance(module_code, CodeType):
@@ -88,33 +80,13 @@ def lint_script(code: bytes, script: RoutingScript, path: Path, config: Config |
     errors += [*_find_unknown_attributes(analysis), *_find_read_only_assignments(analysis)]
     if config is not None:
         errors += [*_find_missing_settings(analysis, config), *_find_unknown_sharing_tags(script, config, path)]
-    for node, message in find_lint_warnings(analysis):
+    for node, message in find_likely_bugs(analysis):
         errors.append(LintError(analysis.source_file_of_node(node).path, node.lineno, f"{message}."))
     return _format_errors(errors)
 
 
 def _format_errors(errors: list[LintError]) -> list[str]:
     return [f"{path}:{line}: {message}" for path, line, message in sorted(set(errors))]
-
-
-def _find_wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
-    if script.handlers is not None:  # the decorators have checked them
-        return
-    handlers = (script.on_request, script.on_reply, script.find_password)
-    for handler, (name, kinds) in zip(handlers, HANDLER_PARAMETER_TYPES.items(), strict=True):
-        if not inspect.isfunction(handler):
-            continue
-        try:
-            inspect.signature(handler).bind(*kinds)
-        except TypeError:
-            parameters = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(kind.__name__.lower() for kind in kinds)
-            yield LintError(path, handler.__code__.co_firstlineno, f"the signature must be {name}({parameters}).")
-    for task in script.periodic_tasks:
-        try:
-            inspect.signature(task).bind(None)
-        except TypeError:
-            parameters = f"{task.__name__}(server)"
-            yield LintError(path, task.__code__.co_firstlineno, f"the signature must be {parameters}.")
 
 
 def _find_undefined_names(module: CodeType, namespace: dict[str, object], path: Path) -> Iterator[LintError]:
@@ -203,7 +175,7 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
             message = f"`{call.func.attr}` is not awaitable: remove `await`."
             yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
         names = {keyword.arg for keyword in call.keywords}
-        if None in names or any(map(is_starred_argument, call.args)):
+        if None in names or any(isinstance(argument, ast.Starred) for argument in call.args):
             continue
         try:
             signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
@@ -396,7 +368,6 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         "if `request.came_by_our_route` is true"
     )
     yield from task_warnings(analysis)
-    yield from header_order_warnings(analysis.sources[0].tree, path)
     for call in find_open_relays(analysis):
         location = f"{analysis.source_file_of_node(call).path}:{call.lineno}"
         yield f"warning: possible open relay at {location}: relay() {risk}"
@@ -426,20 +397,18 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
 def _find_unknown_sharing_tags(script: RoutingScript, config: Config, path: Path) -> Iterator[LintError]:
     """Yield an error for each `@every` task whose sharing tag is not configured."""
     names = {*config.cluster.sharing_tag_names}
-    for task in script.periodic_tasks:
-        tag = task.every[1]  # type: ignore[attr-defined]
+    for job in script.periodic_tasks:
+        tag = job.sharing_tag
         if tag and tag not in names and config.cluster.is_clustering_enabled:
             message = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
-            yield LintError(path, inspect.unwrap(task).__code__.co_firstlineno, message)
+            yield LintError(path, inspect.unwrap(job.run).__code__.co_firstlineno, message)
 
 
 _CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
 
 
 def _argument_to_str_or_empty(value: object) -> str:
-    """Return a str or bytes argument as str, or "" for any other value."""
-    if isinstance(value, bytes):
-        return value.decode(errors="replace")
+    """Return a str argument, or "" for any other value."""
     return value if isinstance(value, str) else ""
 
 
@@ -569,13 +538,10 @@ _CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[_CallArguments, Config], 
     "http_post": _check_http_lookups_enabled,
     "attest": _check_stir_key,
     "verify_caller": _check_stir_authorities,
-    "fetch": _check_dialogs_enabled,
     "has_free_gateway": _check_gateway_set,
     "join_profile": _check_dialog_profile_value,
     "leave_profile": _check_dialog_profile_value,
-    "on_hang_up": _check_dialogs_enabled,
     "park": _check_dialogs_enabled,
-    "pipe": _check_rate_limit_pipe,
     "profile_size": _check_dialog_profile,
     "rate_limit": _check_rate_limit_pipe,
     "record_to": _check_gateway_set,

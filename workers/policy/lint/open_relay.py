@@ -14,7 +14,8 @@ import operator
 from collections.abc import Callable
 from typing import Any, Final
 
-from workers.policy.lint.analysis import API_REQUEST_CLASSES, ScriptAnalysis
+from proxy.api.public.request import Request
+from workers.policy.lint.analysis import ScriptAnalysis
 from workers.policy.lint.api_types import FunctionNode
 
 _UNKNOWN_VALUE: Final = object()
@@ -156,7 +157,7 @@ class _RelayPathTracer:
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES:
+                if self._policy_analysis.infer_api_class(owner) is Request:
                     return _SIMULATED_REQUEST_ATTRIBUTES.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
                     return _UNTRUSTED_SOURCE_SENTINEL
@@ -190,9 +191,7 @@ class _RelayPathTracer:
 
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
-            case ast.Attribute(value=owner, attr="relay") if (
-                self._policy_analysis.infer_api_class(owner) in API_REQUEST_CLASSES
-            ):
+            case ast.Attribute(value=owner, attr="relay") if self._policy_analysis.infer_api_class(owner) is Request:
                 routing_keywords = ("targets", "next_hop", None)
                 routing_arguments = [item.value for item in call.keywords if item.arg in routing_keywords]
                 return all(ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments))

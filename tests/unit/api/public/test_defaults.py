@@ -209,9 +209,6 @@ def test_forwarded_call_enters_the_invite_handler_as_a_call_of_the_forwarder(tmp
         ("sipherd.on_event('hangup')", r"routing.py:2: .*call_ended"),
         ("sipherd.on_event('moved', profile='caller')", r"routing.py:2: .*takes a profile only"),
         ("import json\njson.loads('{')", r"routing.py:3: .*JSONDecodeError"),
-        (TO_PHONES + "def on_reply(request, reply): ...", "on_reply needs the decorator"),
-        (TO_PHONES + "async def on_request(request): ...", "on_request needs the decorator"),
-        ("async def on_request(request: sipherd.Request): ...", "on_request needs the decorator"),
     ],
 )
 def test_invalid_policy_is_rejected_when_it_is_loaded(tmp_path, source, message):

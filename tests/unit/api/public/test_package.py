@@ -10,6 +10,7 @@ import pytest
 
 import sipherd
 from proxy.shm.policy_events import EVENT_NAMES
+from sipherd import policy_api
 from tests.support.decorated_policies import REFERENCE_POLICY, write_policy
 from workers.settings import webhook
 
@@ -45,7 +46,7 @@ def public_members(kind):
 
 
 def test_package_has_exactly_the_names_in_all():
-    assert {*public_members(sipherd)} - {"testing"} == {*sipherd.__all__} <= DOCUMENTED
+    assert {*public_members(policy_api)} == {*sipherd.__all__} <= DOCUMENTED
 
 
 @pytest.mark.parametrize("exported", OWN, ids=lambda each: each.__name__)

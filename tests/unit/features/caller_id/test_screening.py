@@ -45,6 +45,15 @@ SENDERS = [
     (f'"{VICTIM}" <{ANONYMOUS}>', [f"P-Preferred-Identity: {OWN}", *CLAIMS[:2], "Privacy: none"], True),
 ]
 EXAMPLES = ROOT / "conf/examples"
+TRUNKING_POLICY = """
+import sipherd
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    _, *numbers = request.check_source_address(1).context_info.split()
+    request.screen_caller_id(numbers[0], allowed=numbers)
+    await request.relay(f"sip:{request.uri.user}@192.0.2.50:5060")
+"""
 POLICIES = {
     "tutorial": tutorial_policy(),
     "b2bua": insert_before_routing(tutorial_policy(), "request.b2bua()"),
@@ -141,8 +150,7 @@ def test_forwarded_call_of_an_unauthenticated_caller_presents_the_forwarding_use
 )
 def test_pbx_chooses_within_its_number_block(tmp_path, claimed, presented):
     registrar = '@sipherd.on_request("REGISTER")\nasync def register(request):\n    request.save()\n'
-    policy = (ROOT / "tests/released/policies/trunking_by_address_table.py").read_text()
-    site = Site(tmp_path, policy.replace('"trunk"', '"caller"') + registrar)
+    site = Site(tmp_path, TRUNKING_POLICY + registrar)
     site.kit.add_address(1, TRUSTED, info="5 +498910 +49891")
     Agent(site, TRUSTED).dial(LANDLINE, f"P-Asserted-Identity: <tel:{VICTIM}>", caller=f"sip:{claimed}@pbx.example")
     assert caller_id(site.carrier) == (f"<sip:{presented}@example.com>", [f"<sip:{presented}@example.com>"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.api.server import PolicyBackgroundTask
+from proxy.api.background_task import PolicyBackgroundTask
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP
 from proxy.core.client_request import UacRequest
 from proxy.core.local_names import ServerIdentity

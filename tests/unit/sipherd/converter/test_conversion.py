@@ -398,7 +398,7 @@ def test_exit_in_a_branch_route_does_not_stop_the_relay(tmp_path):
     assert "request.drop()" not in made.output_text_by_file_name["routing.py"]
     kit = PolicyKit(settings=tmp_path / "sipherd.toml")
     (*_, sent) = kit.request("INVITE", "sip:bob@192.0.2.9", caller="sip:alice@127.0.0.1")
-    assert sent.message.named("X-Floor") == [b"2"]
+    assert sent.message.named(b"X-Floor") == [b"2"]
 
 
 @pytest.mark.parametrize("end", ["", "return;", "break;", "exit;"])

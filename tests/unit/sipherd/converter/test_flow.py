@@ -162,7 +162,7 @@ def expected_actions(code: CodeType, **given: object) -> tuple[object, ...]:
 
 
 def marks(sent: Sent) -> list[int]:
-    return [int(each) for each in sent.message.named("X-T")]
+    return [int(each) for each in sent.message.named(b"X-T")]
 
 
 def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) -> tuple[object, ...]:
@@ -176,7 +176,7 @@ def done(kit: PolicyKit, method: str, in_dialog: bool, user: int, names: str) ->
     (sent,) = found
     if not sent.message.is_request:
         return sent.message.status, marks(sent)
-    left = {name for name in names if sent.message.named(f"X-{name}")}
+    left = {name for name in names if sent.message.named(f"X-{name}".encode())}
     answered = marks(kit.answer(sent, 180)[0]) if method == "INVITE" else []
     status = kit.answer(sent, 486)[-1].message.status
     return str(sent).removesuffix(":5060"), marks(sent), left, answered, status

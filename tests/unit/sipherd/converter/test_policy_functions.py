@@ -122,7 +122,7 @@ def test_pseudo_variables_reflect_the_request(tmp_path, number, place, uri):
     lines = {shown: 'Digest username="bob"', "X-One": "one"}
     *_, sent = kit.request("INVITE", f"sip:{number}@127.0.0.1", headers=lines)
     assert (sent.to.hostport.decode(), sent.message.request_uri.decode()) == (place, uri)
-    said = [sent.message.named(name)[0].decode() for name in ("X-A", "X-B", "X-C")]
+    said = [sent.message.named(name)[0].decode() for name in (b"X-A", b"X-B", b"X-C")]
     assert said == ["bob <null>one", "kept <null>", uri]
 
 

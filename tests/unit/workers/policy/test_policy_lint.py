@@ -19,12 +19,14 @@ from workers.settings.sections import Config
 from workers.supervisor.reload import load_config_revision
 
 ROOT = Path(__file__).parents[4]
+REGISTRATION = "\nimport sipherd\nsipherd.on_every_request(route)\n"
 USE_TASK = "move it into a function with @sipherd.task"
 SCRIPTS = [ROOT / "conf" / "routing.py", *sorted((ROOT / "conf" / "examples").glob("*.py"))]
 
 
 def write_policy(directory: Path, text: str) -> Path:
-    (file := directory / "policy.py").write_text(text)
+    """Write a policy. Its `route` is registered at the end, so that the lines keep their numbers."""
+    (file := directory / "policy.py").write_text(text + (REGISTRATION if "def route(" in text else ""))
     return file
 
 
@@ -40,27 +42,24 @@ def test_shipped_policies_pass_lint(file):
     assert lint_findings(file, load_config(settings.with_suffix(".toml"))) == []
 
 
-PERIODIC_POLICY = "from proxy.routing.server import every\n" + "\n".join(
-    f"@every(5)\nasync def _work{number}(server): pass" for number in range(MAX_PERIODIC_JOBS)
+PERIODIC_POLICY = "import sipherd\n" + "\n".join(
+    f"@sipherd.every(5)\nasync def _work{number}(server): pass" for number in range(MAX_PERIODIC_JOBS)
 )
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("def on_request(request): pass", "has no `async def on_request(request)`"),
-        ("on_reply = 5", "on_reply is not a function"),
-        ("async def on_reply(request, reply): pass", "on_reply must be a plain `def`"),
-        ("def find_password(server, name, realm): pass", "find_password must be an `async def`"),
+        ("def route(request): pass", "must decorate `async def handler(request)`"),
         ("if", "policy.py:2: the routing script is not valid Python"),
         ("1 / 0", "running the routing script failed: ZeroDivisionError("),
         ("raise SystemExit", "running the routing script failed: SystemExit()"),
-        (f"{PERIODIC_POLICY}\nlast = every(5)(on_request)", f"more than {MAX_PERIODIC_JOBS} functions are decorated"),
+        (f"{PERIODIC_POLICY}\nsipherd.every(5)(route)", f"more than {MAX_PERIODIC_JOBS} functions are decorated"),
         (PERIODIC_POLICY, ""),
     ],
 )
 def test_unusable_policy_is_rejected(text, expected, tmp_path):
-    file = write_policy(tmp_path, f"async def on_request(request): pass\n{text}\n")
+    file = write_policy(tmp_path, f"async def route(request): pass\n{text}\n")
     if not expected:
         assert len(load_policy(file).periodic_tasks) == MAX_PERIODIC_JOBS
         assert "sipherd_routing" not in sys.modules, "sys.modules would keep a replaced policy alive"
@@ -72,19 +71,10 @@ def test_unusable_policy_is_rejected(text, expected, tmp_path):
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("async def on_request(request):\n    requst.relay()", ["2: requst is not defined: perhaps you mean request."]),
-        ("import os\nasync def on_request(r):\n    oss.getpid()", ["3: oss is not defined: perhaps you mean os."]),
-        ("async def on_request():\n    pass", ["1: the signature must be on_request(request)."]),
+        ("async def route(request):\n    requst.relay()", ["2: requst is not defined: perhaps you mean request."]),
+        ("import os\nasync def route(r):\n    oss.getpid()", ["3: oss is not defined: perhaps you mean os."]),
         (
-            "async def on_request(r): pass\ndef on_reply(reply): pass",
-            ["2: the signature must be on_reply(request, reply)."],
-        ),
-        (
-            "async def on_request(r): pass\nasync def find_password(server, name): pass",
-            ["2: the signature must be find_password(server, name, realm)."],
-        ),
-        (
-            "async def on_request(r): NameError\ndef ask(r):\n    _ = [prnt for _ in r]",
+            "async def route(r): NameError\ndef ask(r):\n    _ = [prnt for _ in r]",
             ["3: prnt is not defined: perhaps you mean print."],
         ),
     ],
@@ -98,22 +88,22 @@ def test_errors_that_would_fail_first_call_are_reported(text, expected, tmp_path
 def test_unknown_attributes_are_reported(tmp_path):
     file = write_policy(
         tmp_path,
-        "from proxy.routing.request import Request\n"
-        "async def on_request(request):\n    request.lokup()\n    call(request)\n"
+        "import sipherd; from sipherd import Request\n"
+        "async def route(request):\n    request.lokup()\n    call(request)\n"
         "def call(asked: Request):\n    return [asked.methid for _ in '12'], asked.dialog.idd\n"
-        "def on_reply(request, reply):\n    reply.status, request.method, reply.relay()\n",
+        "@sipherd.on_reply\ndef on_reply(request, reply):\n    reply.status, request.method, reply.relay()\n",
     )
     assert lint_findings(file) == [
         "3: a request has no attribute `lokup`: perhaps you mean lookup.",
-        "6: `asked.dialog` has no attribute `idd`: perhaps you mean did.",
+        "6: `asked.dialog` has no attribute `idd`: perhaps you mean id.",
         "6: a request has no attribute `methid`: perhaps you mean method.",
-        "8: a reply has no attribute `relay`.",
+        "9: a reply has no attribute `relay`.",
     ]
 
 
 HELPERS = """\
 import asyncio
-from proxy.routing.request import Request
+from sipherd import Request
 async def is_allowed(request):
     return True
 def way_out(request):
@@ -124,9 +114,9 @@ class Guard:
     async def admits(self, request):
         return await self.knows(request)
     async def knows(self, request):
-        return await request.authorize(own=False)
+        return await request.authorize(check_user=False)
 guard = Guard()
-async def on_request(request):
+async def route(request):
 """
 
 
@@ -243,7 +233,7 @@ def test_request_is_tracked_through_function_calls(tmp_path):
     file = write_policy(
         tmp_path,
         "from functools import lru_cache\n"
-        "async def on_request(request):\n    first(request)\n"
+        "async def route(request):\n    first(request)\n"
         "def first(asked):\n    (lambda: second(asked))()\n"
         "def second(asked):\n    asked.lokup(), second(asked)\n"
         "@lru_cache(5)\ndef of_another(request, user: str):\n    return request.upper()\n"
@@ -270,11 +260,11 @@ def test_request_is_tracked_through_function_calls(tmp_path):
 def test_request_parameters_are_inferred_from_calls(tmp_path):
     file = write_policy(
         tmp_path,
-        "async def on_request(request, /):\n    request.qq, request.qq\n"
+        "async def route(request, /):\n    request.qq, request.qq\n"
         "    marked(request), many(1, request); Guard.waits(request)\n"
         "@(lambda one: one)\n@(lambda other: other)\ndef marked(asked):\n    asked.qq\n"
         "def many(first, *others):\n    first.qq\n"
-        "async def find_password(server, name, realm):\n    name.qq\n"
+        "async def password(server, name, realm):\n    name.qq\n"
         "class Guard:\n    @classmethod\n    async def waits(cls, request):\n        pass\n"
         "    def on_reply(one, other):\n        one.qq; other.waits()\n",
     )
@@ -300,7 +290,7 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
     file = write_policy(
         tmp_path,
         f"class Guard:\n    {method}user, asked, more=3):\n        user.aa, asked.qq, more.zz\n"
-        f"guard = Guard()\nasync def on_request(request):\n    {call}1, request)\n",
+        f"guard = Guard()\nasync def route(request):\n    {call}1, request)\n",
     )
     assert [finding.partition(": ")[2] for finding in lint_findings(file)] == ["a request has no attribute `qq`."]
 
@@ -308,12 +298,12 @@ def test_request_argument_position_accounts_for_method_binding(method, call, tmp
 def test_request_and_reply_are_tracked_at_any_argument_position(tmp_path):
     file = write_policy(
         tmp_path,
-        "async def on_request(request): pass\n"
-        "def on_reply(request, reply):\n    one(1, request, reply), two(a=reply, b=request)\n"
+        "import sipherd\nasync def route(request): pass\n"
+        "@sipherd.on_reply\ndef on_reply(request, reply):\n    one(1, request, reply), two(a=reply, b=request)\n"
         "def one(a, b, c):\n    b.qq, c.qq\ndef two(a, b):\n    a.qq, b.qq\n",
     )
     assert lint_findings(file) == [
-        f"{n}: a {kind} has no attribute `qq`." for n in (5, 7) for kind in ("reply", "request")
+        f"{n}: a {kind} has no attribute `qq`." for n in (7, 9) for kind in ("reply", "request")
     ]
 
 
@@ -328,11 +318,12 @@ def test_imported_modules_are_linted(tmp_path, monkeypatch):
     (deeper := tmp_path / "house_limits.py").write_text(
         "async def is_full(request):\n    await request.save(1), request.count(NAME)\nNAME = 'x'\n"
     )
-    file.write_text(
+    write_policy(
+        tmp_path,
         "import house_rules\nfrom house_rules import is_paid\n"
-        "async def on_request(request):\n    if is_paid(request):\n        request.save()\n"
+        "async def route(request):\n    if is_paid(request):\n        request.save()\n"
         "    house_rules.is_paid(request)\n    house_rules.is_late(request)\n"
-        "    await house_rules.is_full(request)\n"
+        "    await house_rules.is_full(request)\n",
     )
     try:
         findings = lint_findings(file, Config())
@@ -353,7 +344,7 @@ def test_imported_modules_are_linted(tmp_path, monkeypatch):
 
 def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
-    names = {"house_a": "hide", "house_b": "park", "house_c": "change_from"}
+    names = {"house_a": "hide_topology", "house_b": "record_to", "house_c": "change_from"}
     for name, call in names.items():
         (tmp_path / f"{name}.py").write_text(
             "class Guard:\n    async def admits(self, request: 'Request'):\n"
@@ -361,7 +352,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             f"    async def knows(self, user):\n        user.{call}()\n",
             encoding="utf-8-sig",
         )
-    file = write_policy(tmp_path, f"import {', '.join(names)}\nasync def on_request(request): pass\n")
+    file = write_policy(tmp_path, f"import {', '.join(names)}\nasync def route(request): pass\n")
     try:
         findings, script = lint_findings(file, Config()), load_policy(file)
     finally:
@@ -369,13 +360,13 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             del sys.modules[name]
     nobody = "self.knows() is never awaited: write `await self.knows(...)`."
     assert findings == [f"{tmp_path / name}.py:3: {nobody}" for name in names]
-    assert (script.uses_topology_hiding, script.uses_transfers, script.may_rewrite_from_header) == (True, True, True)
+    assert (script.uses_topology_hiding, script.records_calls, script.may_rewrite_from_header) == (True, True, True)
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("request.relay(timeout=3, silenc=3)", "`relay` has no parameter `silenc`: perhaps you mean silence."),
+        ("request.relay(timeout=3, socke=3)", "`relay` has no parameter `socke`: perhaps you mean socket."),
         ("request.relay(timeot=3)", "`relay` has no parameter `timeot`: perhaps you mean timeout."),
         ("request.reply(*ROW), request.reply(reason='')", "`reply` is missing a required argument: 'status'."),
         (
@@ -394,13 +385,13 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
             "join_profile(): [dialog] does not declare the profile callers: perhaps you mean caller.",
         ),
         ("request.join_profile('caller')", "join_profile(): the profile needs a value."),
-        ("request.pipe('new')", "pipe(): new is not declared in [ratelimit] pipes and has no limit."),
+        ("request.rate_limit('new')", "rate_limit(): new is not declared in [ratelimit] pipes and has no limit."),
         ("await request.http_get('http://x/')", "http_get(): [lookups] is not enabled."),
         ("await request.http_post('http://x/', b'')", "http_post(): [lookups] is not enabled."),
         ("await request.authorize()", "authorize(): [auth] is not enabled."),
         ("request.challenge()", "challenge(): [auth] is not enabled."),
         ("request.count('lat')", "count(): [metrics] counters does not list lat: perhaps you mean late."),
-        ("request.count('late'), request.pipe(name='new', limit=3)", ""),
+        ("request.count('late'), request.rate_limit(name='new', limit=3)", ""),
         ("request.leave_profile('caller')", "leave_profile(): the profile needs a value."),
         ("request.profile_size('x')", "profile_size(): [dialog] does not declare the profile x."),
         (
@@ -414,20 +405,19 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
         ),
         ("request.ban('192.0.2.9', 60)", "ban(): [flood] is not enabled."),
         ("request.table('note').get('a')", "table(): there is no [tables.note]: perhaps you mean notes."),
-        ("request.table(name=b'n\\xff')", "table(): there is no [tables.n\ufffd]."),
         (
-            "request.pipe('olds')",
-            "pipe(): olds is not declared in [ratelimit] pipes and has no limit: perhaps you mean old.",
+            "request.rate_limit('olds')",
+            "rate_limit(): olds is not declared in [ratelimit] pipes and has no limit: perhaps you mean old.",
         ),
         ("await request.relay_to('lines:1')", "relay_to(): there is no [gateways.lines:1]: perhaps you mean lines."),
         ("request.table('notes').get('a'), request.table(request.method)", ""),
-        ("request.pipe(request.method), request.join_profile(request.method)", ""),
-        ("request.pipe('new', **{'limit': 3}), request.join_profile('caller', value='a')", ""),
+        ("request.rate_limit(request.method), request.join_profile(request.method)", ""),
+        ("request.rate_limit('new', **{'limit': 3}), request.join_profile('caller', value='a')", ""),
         ("await request.relay_to('servers:1'), await request.relay_to('lines')", ""),
         ("await request.relay_to(request.method)", ""),
         ("request.profile_size('gateway', 'a'), request.join_profile('all')", ""),
         ("request.count(request.method)", ""),
-        ("request.pipe('new', 3), request.pipe('old')", ""),
+        ("request.rate_limit('new', 3), request.rate_limit('old')", ""),
         ("await request.sql_query(request.method)", ""),
         ("await request.sql_query(ROW, user=request.uri.user, timeout=0.5)", ""),
         ("if request.must_authenticate:\n        await request.authorize()", ""),
@@ -435,7 +425,7 @@ def test_each_imported_module_is_linted_in_its_own_namespace(tmp_path, monkeypat
 )
 def test_calls_that_do_not_match_configuration_are_reported(text, expected, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
-    file.write_text(f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def on_request(request):\n    {text}\n")
+    write_policy(tmp_path, f"ROW = 'SELECT 1 WHERE :user = 1'\nasync def route(request):\n    {text}\n")
     settings.write_text(
         '[routing]\nscript = "policy.py"\n[dialog]\nenabled = true\nprofiles = ["caller"]\n'
         'profiles_no_value = ["all"]\n[ratelimit]\npipes = [{ name = "old", limit = 1 }]\n'
@@ -447,12 +437,14 @@ def test_calls_that_do_not_match_configuration_are_reported(text, expected, tmp_
     assert lint_findings(file, load_config(settings)) == ([f"3: {expected}"] if expected else [])
 
 
-@pytest.mark.parametrize("call", ["park('1')", "fetch('1')", "on_hang_up('a')", "create_dialog()", "profile_size('a')"])
+@pytest.mark.parametrize(
+    "call", ["park('1')", "unpark('1')", "redirect_on_hang_up('a')", "create_dialog()", "profile_size('a')"]
+)
 def test_dialog_features_require_dialog_tracking(call, tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
     name = call.partition("(")[0]
-    awaited = "await " if name == "fetch" else ""
-    file.write_text(f"async def on_request(request):\n    {awaited}request.{call}\n")
+    awaited = "await " if name == "unpark" else ""
+    write_policy(tmp_path, f"async def route(request):\n    {awaited}request.{call}\n")
     settings.write_text('[routing]\nscript = "policy.py"\n')
     assert lint_findings(file, load_config(settings)) == [f"2: {name}(): [dialog] is not enabled."]
 
@@ -472,28 +464,27 @@ def test_dialog_features_require_dialog_tracking(call, tmp_path):
     ],
 )
 def test_features_used_by_policy_are_detected(other, is_imported, tmp_path, monkeypatch):
-    """The SDP of both legs is stored only if the policy can transfer calls, in any module."""
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    features_by_call = dict.fromkeys(("transfer", "park", "on_hang_up"), (True, False, False))
-    features_by_call |= dict.fromkeys(("hide", "stand_between"), (False, True, False))
+    features_by_call = {"record_to": (True, False, False)}
+    features_by_call |= dict.fromkeys(("hide_topology", "b2bua"), (False, True, False))
     features_by_call |= {"change_from": (False, False, True), "relay": (False, False, False)}
     for name, expected in features_by_call.items():
-        text = f"from proxy.routing.request import Request\n{other.format(name)}"
+        text = f"from sipherd import Request\n{other.format(name)}"
         (tmp_path / "own_rules.py").write_text(text)
         text = "import own_rules" if is_imported else text
-        script = load_policy(write_policy(tmp_path, f"{text}\nasync def on_request(request): pass\n"))
+        script = load_policy(write_policy(tmp_path, f"{text}\nasync def route(request): pass\n"))
         sys.modules.pop("own_rules", None)
-        assert (script.uses_transfers, script.uses_topology_hiding, script.may_rewrite_from_header) == expected
+        assert (script.records_calls, script.uses_topology_hiding, script.may_rewrite_from_header) == expected
 
 
 def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "own").mkdir()
-    (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide()")
+    (tmp_path / "own" / "rules.py").write_text("def other(request):\n    request.hide_topology()")
     (tmp_path / "bought.py").write_text("def other(request):\n    request.park()")
     py_compile.compile(str(tmp_path / "bought.py"), str(tmp_path / "sealed.pyc"))
-    text = "import own.rules, sealed\nclass Odd: __module__ = [5]\nasync def on_request(r): pass\n"
+    text = "import own.rules, sealed\nclass Odd: __module__ = [5]\nasync def route(r): pass\n"
     file = write_policy(tmp_path, text)
     try:
         assert load_policy(file).uses_topology_hiding
@@ -503,22 +494,23 @@ def test_modules_in_namespace_packages_count_as_policy_code(tmp_path, monkeypatc
 
 
 def test_features_enabled_indirectly_are_accepted(tmp_path):
-    file = write_policy(tmp_path, "async def on_request(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')")
+    file = write_policy(tmp_path, "async def route(r): r.ban('192.0.2.9', 60), r.http_post('h', b'')")
     settings = {"flood": {"wrong_passwords": 5}, "webhook": {"url": "http://h"}}
     assert lint_findings(file, Config.model_validate(settings)) == []
 
 
 def test_periodic_tasks_are_linted(tmp_path):
     file, settings = tmp_path / "policy.py", tmp_path / "s.toml"
-    file.write_text(
-        "from proxy.routing.server import every; from proxy.routing import server as clock\n"
+    write_policy(
+        tmp_path,
+        "from sipherd import every; import sipherd as clock\n"
         "@clock.every(5, tag='vips')\nasync def one(server):\n    server.http_get('http://x/')\n"
-        "@every(5)\nasync def two(server, more):\n    more.x\n"
+        "@every(5)\nasync def two(server, more=None):\n    more.x\n"
         "@every(5, tag='vip')\nasync def three(server):\n    server.reply(404)\n"
-        "async def on_request(request):\n    request.reply(404)\n"
-        "async def find_password(server, name, realm):\n    server.sql_query('SELECT 1')\n"
+        "async def route(request):\n    request.reply(404)\n"
+        "async def password(server: 'Server', name, realm):\n    server.sql_query('SELECT 1')\n"
         "@(lambda work: work)\n@every(5, tag='c')\nasync def four(server):\n    server.qq\n"
-        "@every(5, tag='b')\nasync def five(server): pass\n"
+        "@every(5, tag='b')\nasync def five(server): pass\n",
     )
     settings.write_text(
         '[node]\nsecret = "0123456789abcdef"\n'
@@ -530,7 +522,6 @@ def test_periodic_tasks_are_linted(tmp_path):
     assert lint_findings(file, load_config(settings)) == [
         "2: every(): [cluster] tags does not list vips: perhaps you mean vip.",
         "4: server.http_get() is never awaited: write `await server.http_get(...)`.",
-        "5: the signature must be two(server).",
         "10: a server has no attribute `reply`.",
         "14: server.sql_query() is never awaited: write `await server.sql_query(...)`.",
         "15: every(): [cluster] tags does not list c.",
@@ -545,11 +536,11 @@ def test_dynamically_defined_names_are_not_errors(tmp_path):
     file = write_policy(
         tmp_path,
         "from __future__ import annotations\n"
-        "from dataclasses import dataclass\nfrom proxy.routing.request import Request\n"
+        "from dataclasses import dataclass\nfrom sipherd import Request\n"
         "@dataclass\nclass Rule:\n    prefix: bytes\nif __name__ == '__main__':\n    5 / 0\n"
         "def load():\n    global table\n    table = {}\n"
         "def newer():\n    try:\n        return fancy\n    except NameError:\n        return None\n"
-        "async def on_request(request: Request, more=None):\n"
+        "async def route(request: Request, more=None):\n"
         "    load(), newer(), table, __file__, _HERE\n"
         "    if hasattr(request, 'invite_all'):\n        request.invite_all()\n"
         "def of_another(request: Request):\n    request = str(request)\n    return request.x()\n"
@@ -558,16 +549,21 @@ def test_dynamically_defined_names_are_not_errors(tmp_path):
     assert (lint_findings(file), load_policy(file).namespace["_HERE"]) == ([], str(file))
 
 
+def test_policy_without_a_handler_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match="has no handler"):
+        load_policy(write_policy(tmp_path, "import sipherd\n"))
+
+
 def test_all_errors_and_unreadable_policy_are_reported(tmp_path):
-    file = write_policy(tmp_path, "async def on_request(request):\n" + "    request.qq\n" * 30)
+    file = write_policy(tmp_path, "async def route(request):\n" + "    request.qq\n" * 30)
     assert lint_findings(file) == [f"{line}: a request has no attribute `qq`." for line in range(2, 32)]
     with pytest.raises(ConfigError, match="cannot be read: Is a directory"):
         compile_script(tmp_path)
 
 
 def test_reload_rejects_lint_errors_and_a_failing_self_test(tmp_path):
-    script, file = tmp_path / "policy.py", tmp_path / "s.toml"
-    script.write_text("async def on_request(request):\n    nothing()\n")
+    file = tmp_path / "s.toml"
+    write_policy(tmp_path, "async def route(request):\n    nothing()\n")
     file.write_text('[routing]\nscript = "policy.py"\n')
     config = load_config(file)
     with pytest.raises(ConfigError, match=r"policy.py:2: nothing is not defined"):
@@ -578,16 +574,16 @@ def test_reload_rejects_lint_errors_and_a_failing_self_test(tmp_path):
         ("import types\nasync def self_test():\n    await types.coroutine(lambda: (yield))()\n", ".*it awaits"),
         ("def self_test():\n    raise SystemExit(0)\n", "SystemExit"),
     ):
-        script.write_text(f"async def on_request(request):\n    pass\n{test}")
+        write_policy(tmp_path, f"async def route(request):\n    pass\n{test}")
         with pytest.raises(ConfigError, match=f"self_test of the routing script failed: {error}"):
             load_config_revision(config)
-    script.write_text("async def on_request(request):\n    pass\nasync def self_test(): pass\n")
+    write_policy(tmp_path, "async def route(request):\n    pass\nasync def self_test(): pass\n")
     assert load_config_revision(config).config == config
 
 
 def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
-    script, file = tmp_path / "policy.py", tmp_path / "s.toml"
-    script.write_text("async def on_request(request):\n    await request.relay_to('north')\n")
+    file = tmp_path / "s.toml"
+    write_policy(tmp_path, "async def route(request):\n    await request.relay_to('north')\n")
     gateways = '[gateways.north.members]\nn = { uri = "sip:192.0.2.50" }\n'
     settings = '[routing]\nscript = "policy.py"\n[dialog]\nenabled = false\n'
     file.write_text(settings + gateways)
@@ -599,13 +595,13 @@ def test_reload_rejects_removing_settings_that_policy_needs(tmp_path):
 
 BELOW = """\
 import asyncio, sqlite3, subprocess, time, urllib.request
-from proxy.sip.header_ids import USER_AGENT; from asyncio import sleep
-VOICEMAIL, CLOSED, BARRED = "100", ("1", "2"), frozenset("9")
-MIXED, BLOCKED = ("1", b"1"), ["100"]  # which may become others
-async def on_request(request):
+from asyncio import sleep
+VOICEMAIL, CLOSED, BARRED = b"100", (b"1", b"2"), frozenset([b"9"])
+MIXED, BLOCKED = ("1", b"1"), [b"100"]  # which may become others
+async def route(request):
     number = request.uri.user
     changing = request.uri.user
-    changing = changing.decode()
+    changing = changing.encode()
 """
 
 
@@ -613,16 +609,16 @@ async def on_request(request):
     ("text", "expected"),
     [
         ("request.uri.usr", "`request.uri` has no attribute `usr`: perhaps you mean user."),
-        ("request.message.from_addr.url", "`request.message.from_addr` has no attribute `url`: perhaps you mean uri."),
+        ("request.gateway.url", "`request.gateway` has no attribute `url`: perhaps you mean uri."),
         ("(user := request.uri).usr", "`(user := request.uri)` has no attribute `usr`: perhaps you mean user."),
-        ("number.strip().decode().x", "`number.strip().decode()` has no attribute `x`."),
+        ("number.strip().encode().x", "`number.strip().encode()` has no attribute `x`."),
         ("uri: object = request.uri; uri.usr", "`uri` has no attribute `usr`: perhaps you mean user."),
         ("(uri := request.uri), uri.usr", "`uri` has no attribute `usr`: perhaps you mean user."),
-        ("number.decode().encode().x", "`number.decode().encode()` has no attribute `x`."),
+        ("number.encode().decode().x", "`number.encode().decode()` has no attribute `x`."),
         ("(lambda: lambda: request.uri.usr)", "`request.uri` has no attribute `usr`: perhaps you mean user."),
         ("number.init__", "`number` has no attribute `init__`."),
         ("(await request.relay_to('a')).qq", "`await request.relay_to('a')` has no attribute `qq`."),
-        ("number.encode()", "`number` has no attribute `encode`: perhaps you mean decode."),
+        ("request.body.encode()", "`request.body` has no attribute `encode`: perhaps you mean decode."),
         ("request.method.decode()", "`request.method` has no attribute `decode`: perhaps you mean encode."),
         ("(await request.relay()).statu", "`await request.relay()` has no attribute `statu`: perhaps you mean status."),
     ],
@@ -635,40 +631,43 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ('request.uri.user == "100"', "`request.uri.user` is bytes and can never equal '100': write b'100'."),
-        ("VOICEMAIL != number", "`number` is bytes and can never equal '100': write b'100'."),
-        ('number not in ("1", "2")', "`number` is bytes and can never equal '1': write b'1'."),
-        ('number in ["1"]', "`number` is bytes and can never equal '1': write b'1'."),
-        ('number in {"1"}', "`number` is bytes and can never equal '1': write b'1'."),
-        ('number + "#"', "`number` is bytes: write b'#'."),
+        ('request.uri.user == b"100"', "`request.uri.user` is str and can never equal b'100': write '100'."),
+        ("VOICEMAIL != number", "`number` is str and can never equal b'100': write '100'."),
+        ('number not in (b"1", b"2")', "`number` is str and can never equal b'1': write '1'."),
+        ('number in [b"1"]', "`number` is str and can never equal b'1': write '1'."),
+        ('number in {b"1"}', "`number` is str and can never equal b'1': write '1'."),
+        ('number + b"#"', "`number` is str: write '#'."),
         ('request.method.lower()[0] + b"b"', "`request.method.lower()[0]` is str: write 'b'."),
         ("while request.save: pass", "`request.save` is not called: write `request.save()`."),
         ("if request.save and 1: pass", "`request.save` is not called: write `request.save()`."),
         ("await request.relay", "`request.relay` is not called: write `request.relay()`."),
-        ("request.reply(reason='', status=b'404')", "`request.reply` takes a number as `status`: write 404."),
-        ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`: 'x' is not one."),
-        ("number in BARRED", "`number` is bytes and can never equal '9': write b'9'."),
-        ("number.replace(b'+', '00')", "`number` is bytes: write b'00'."),
+        (
+            "request.reply(reason='', status=b'404')",
+            "`request.reply` takes a number as `status`, not bytes: write 404.",
+        ),
+        ("await request.sleep('x')", "`request.sleep` takes a number as `seconds`, not str."),
+        ("number in BARRED", "`number` is str and can never equal b'9': write '9'."),
+        ("number.replace('+', b'00')", "`number` is str: write '00'."),
         ("request.method + b'\\xff'", "`request.method` is str: write '\ufffd'."),
         (
             "await request.sql_query('SELECT 1', timeout='3')",
-            "`request.sql_query` takes a number as `timeout`: write 3.",
+            "`request.sql_query` takes a number as `timeout`, not str: write 3.",
         ),
-        ("number in CLOSED", "`number` is bytes and can never equal '1': write b'1'."),
-        ('number.lower() == "a"', "`number.lower()` is bytes and can never equal 'a': write b'a'."),
-        ('number[:1] == "+"', "`number[:1]` is bytes and can never equal '+': write b'+'."),
-        ('number[0] == b"+"', "an element of bytes is an int, and can never equal b'+': write number[:1]."),
-        ('number.startswith("0")', "`number` is bytes: write b'0'."),
-        ('number.startswith(("+", "00"))', "`number` is bytes: write b'+'."),
-        ('"+49" + number', "`number` is bytes: write b'+49'."),
+        ("number in CLOSED", "`number` is str and can never equal b'1': write '1'."),
+        ('number.lower() == b"a"', "`number.lower()` is str and can never equal b'a': write 'a'."),
+        ('number[:1] == b"+"', "`number[:1]` is str and can never equal b'+': write '+'."),
+        ('request.body[0] == b"+"', "`request.body[0]` is a number and can never equal b'+'."),
+        ('number.startswith(b"0")', "`number` is str: write '0'."),
+        ('number.startswith((b"+", b"00"))', "`number` is str: write '+'."),
+        ('b"+49" + number', "`number` is str: write '+49'."),
         ('request.method == b"BYE"', "`request.method` is str and can never equal b'BYE': write 'BYE'."),
         (
             "(await request.relay()).status == '486'",
-            "`(await request.relay()).status` is an int and can never equal '486': write 486.",
+            "`(await request.relay()).status` is a number and can never equal '486': write 486.",
         ),
         (
             "(await request.http_get('http://x')).status == '200'",
-            "`(await request.http_get('http://x')).status` is an int and can never equal '200': write 200.",
+            "`(await request.http_get('http://x')).status` is a number and can never equal '200': write 200.",
         ),
         ("request.save", "`request.save` is not called: write `request.save()`."),
         ("1 if not request.save else 2", "`request.save` is not called: write `request.save()`."),
@@ -701,15 +700,14 @@ def test_unknown_attributes_of_request_parts_are_reported(text, expected, tmp_pa
         ),
         ("open('x')", f"open() blocks all calls of this worker: read files at module level, or {USE_TASK}."),
         ("request.is_for_us()", "`request.is_for_us` is not a method: remove the `()`."),
-        ("request.peer_names()", "`request.peer_names` is not a method: remove the `()`."),
-        ("request.gateway.weight()", "`request.gateway.weight` is not a method: remove the `()`."),
+        ("request.certificate_names()", "`request.certificate_names` is not a method: remove the `()`."),
+        ("request.gateway.strip()", "`request.gateway.strip` is not a method: remove the `()`."),
         (
             "await sleep(3)",
             f"policies do not run under asyncio, so sleep() never returns: "
             f"write `await request.sleep(3)`, or {USE_TASK}.",
         ),
-        ("request.reply('404')", "`request.reply` takes a number as `status`: write 404."),
-        ("await request.relay(b'sip:x')", "`request.relay` takes a list as `targets`: b'sip:x' is not one."),
+        ("request.reply('404')", "`request.reply` takes a number as `status`, not str: write 404."),
     ],
 )
 def test_legal_but_suspicious_code_gives_warning(text, expected, tmp_path):
@@ -722,51 +720,49 @@ def test_blocking_call_in_helper_function_gives_warning(tmp_path):
         tmp_path,
         "import time\ndef wait_for(request):\n    time.sleep(3)\n"
         "def prepare():\n    time.sleep(0.001)\nprepare()\n"
-        "async def on_request(request):\n    wait_for(request)\n",
+        "async def route(request):\n    wait_for(request)\n",
     )
     (warning,) = lint_findings(file)
     assert warning.startswith("3: time.sleep() blocks all calls of this worker: ")
 
 
-def test_str_pattern_matched_against_bytes_gives_warning(tmp_path):
-    file = write_policy(tmp_path, f"{BELOW}    match number:\n        case b'3': pass\n        case '1' | b'2': pass\n")
-    assert lint_findings(file) == ["11: `number` is bytes and can never equal '1': write b'1'."]
+def test_bytes_pattern_matched_against_str_gives_warning(tmp_path):
+    file = write_policy(tmp_path, f"{BELOW}    match number:\n        case '3': pass\n        case b'1' | '2': pass\n")
+    assert lint_findings(file) == ["11: `number` is str and can never equal b'1': write '1'."]
 
 
 @pytest.mark.parametrize(
     "text",
     [
-        'changing == "100"',
+        'changing == b"100"',
         "(lambda request: request.qq)(1)",
         "def ask(way):\n        way.qq\n        way = request.uri",
         "def ask():\n        nonlocal number, request\n        request = 1\n    request.qq",
-        "request.method.split()[0].qq, number.count(b'1').bit_length(), request.save.qq",
+        "request.method.split()[0].qq, number.count('1').bit_length(), request.save.qq",
         "del request\n    request.qq",
         "def ask(request):\n        return lambda: request.qq",
         "own = own.lower()\n    own.qq",
-        "asked = request.relay_to('a')\n    asked.close()\n    await asked",
-        'number in () or number.hex(":") or "1" in request.method or number < b"1" != "x"',
+        "asked = request.authorize()\n    asked.close()\n    await asked",
+        'number in () or request.body.hex(":") or "1" in request.method or number < "1" != b"x"',
         "request.uri.mine = 1\n    request.uri.mine",
-        "try: pass\n    except OSError as number: number == 'x'",
-        "def ask():\n        nonlocal number\n        number = '1'\n    number == '1'",
+        "try: pass\n    except OSError as number: number == b'x'",
+        "def ask():\n        nonlocal number\n        number = b'1'\n    number == b'1'",
         "asyncio.iscoroutine(number), request.save or 1, number % 'x', request.reply(*[], 'x')",
-        'number == b"100" or number in ("1", "2", b"1") or number in MIXED or number is None',
-        'number.decode("utf-8") == "100"',
+        'number == "100" or number in ("1", "2", b"1") or number in MIXED or number is None',
+        'request.body.decode("utf-8") == "100"',
         "number in request.values or number in BLOCKED or BLOCKED.append(number)",
-        "request.gateway and request.gateway.name == VOICEMAIL",
+        "request.gateway and request.gateway.name == VOICEMAIL.decode()",
         "hook = (number and request.save) or (request.save if number else None)\n    hook()",
-        "request.dialog is not None and request.dialog.variable('account') == b'1'",
-        "request.description.payloads if hasattr(request.description, 'payloads') else 0",
+        "request.dialog is not None and request.dialog.variable('account') == '1'",
+        "request.sdp.payloads if hasattr(request.sdp, 'payloads') else 0",
         "request.validate_dialog().name == 'VALID'",
-        "[number for number in ('1', '2') if number == '1']",
-        "match [request.method]:\n        case [number]: number == 'BYE'",
+        "[number for number in (b'1', b'2') if number == b'1']",
+        "match [request.method]:\n        case [number]: number == b'BYE'",
         "time.sleep(0)",
         "subprocess.list2cmdline([])",
         "request.send_request(*['OPTIONS', 'sip:a']), request.reply(**{'status': 404})",
-        "request.message.header(USER_AGENT) == b'x'",
-        "request.source.host.decode() + ':5060'",
+        "request.source.host + ':5060'",
         "(await request.http_get('http://x')).json().get('to'), number.lower.__name__",
-        "request.worker.next_hop_resolver(number, 0, b'', print)",
     ],
 )
 def test_valid_code_gives_no_warning(text, tmp_path):
@@ -775,10 +771,10 @@ def test_valid_code_gives_no_warning(text, tmp_path):
 
 
 def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
-    file = write_policy(tmp_path, "async def on_request(request): pass\n")
+    file = write_policy(tmp_path, "async def route(request): pass\n")
     code = compile_script(file)
     script, config = run_script(code, file), config_with(file)
-    file.write_text("async def on_request(request): request.authorize()\n")
+    write_policy(tmp_path, "async def route(request): request.authorize()\n")
     check_compiled_policy(code, script, config)
     file.unlink()
     check_compiled_policy(code, script, config)
@@ -786,7 +782,7 @@ def test_running_policy_is_unaffected_by_changed_or_deleted_file(tmp_path):
 
 def test_parking_without_music_on_hold_gives_warning(tmp_path):
     file, script = tmp_path / "sipherd.toml", tmp_path / "policy.py"
-    script.write_text("async def on_request(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n")
+    write_policy(tmp_path, "async def route(r):\n    r.anchor_media(caller='a')\n    r.park('701')\n")
     settings = '[storage]\nurls = ["sqlite:///x.db"]\n[dialog]\nenabled = true\n'
     warnings = []
     relay, music = 'rtpengine = ["192.0.2.7"]\n', 'music = "/music.wav"\n'
@@ -803,7 +799,7 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
         *([], []),
     ]
 
-    script.write_text("async def on_request(request):\n    request.park('701', music='sip:a@b')\n")
+    write_policy(tmp_path, "async def route(request):\n    request.park('701', music='sip:a@b')\n")
     file.write_text(settings)
     policy = run_script(compile_script(script), script)
     # a media server plays the music
@@ -821,7 +817,7 @@ def test_parking_without_music_on_hold_gives_warning(tmp_path):
 def test_misspelt_method_or_attribute_of_the_user_gives_warning(methods, attribute, expected, tmp_path):
     file = write_policy(
         tmp_path,
-        f"import sipherd\n@sipherd.on_request({methods})\nasync def call(request):\n    route(request, None)\n"
-        f"    route(request, await request.authorize())\ndef route(request, user):\n    print(user.{attribute})\n",
+        f"import sipherd\n@sipherd.on_request({methods})\nasync def call(request):\n    show(request, None)\n"
+        f"    show(request, await request.authorize())\ndef show(request, user):\n    print(user.{attribute})\n",
     )
     assert lint_findings(file) == expected

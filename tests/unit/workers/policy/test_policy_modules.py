@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +12,7 @@ import pytest
 
 from proxy.errors import ConfigError
 from sipherd.testing import PolicyKit
+from workers.policy.policy_check import check_policy
 from workers.policy.policy_importer import PolicyImporter
 from workers.policy.policy_script import compile_script, load_policy, run_script
 from workers.settings.config_warnings import find_policy_warnings
@@ -83,6 +86,49 @@ def test_handlers_are_found_in_a_module_that_exports_only_data(tmp_path: Path) -
 def test_failed_import_names_its_cause(tmp_path: Path, text: str, files: dict[str, str], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load_policy(write_policy(tmp_path, text, files))
+
+
+def check(script: Path) -> None:
+    check_policy(Config(routing=RoutingSettings.model_construct(script=script)))
+
+
+@pytest.mark.parametrize(
+    ("statement", "file"),
+    [
+        ("import workers", "workers.py"),
+        ("import proxy", "proxy.py"),
+        ("pass", "sipherd.py"),
+        ("import workers.rules", "workers/__init__.py"),
+        ("from proxy import rules", "proxy/rules.py"),
+        ("import importlib; importlib.import_module('wor' + 'kers')", "workers.py"),
+        ("import numbers", "numbers.py"),
+        ("import pydantic", "pydantic.py"),
+        ("import h11", "h11/__init__.py"),
+    ],
+)
+def test_hidden_module_is_rejected_with_its_file(tmp_path: Path, statement: str, file: str) -> None:
+    script = write_policy(tmp_path, f"def status():\n    {statement}", {file: "status = 1"})
+    with pytest.raises(ConfigError, match=f"{tmp_path / file}:1: .* rename {file.partition('/')[0]}\\."):
+        check(script)
+
+
+@pytest.mark.parametrize("file", ["workers.py", "numbers.py", "sipherd/setup.py", "json/users.txt", "rules.py"])
+def test_file_that_the_policy_does_not_mean_is_no_error(tmp_path: Path, file: str) -> None:
+    check(write_policy(tmp_path, "import json\ndef status():\n    return 404", {file: ""}))
+
+
+@pytest.mark.parametrize("name", ["proxy.py", "workers.py", "sipherd.py"])
+def test_policy_may_have_the_name_of_a_package_of_the_server(tmp_path: Path, name: str) -> None:
+    check(write_policy(tmp_path, "def status():\n    return 404", {}).rename(tmp_path / name))
+
+
+def test_kit_runs_in_the_directory_of_a_policy_named_proxy(tmp_path: Path) -> None:
+    """`python -m pytest` and `python -c` search the current directory first."""
+    write_policy(tmp_path, "def status():\n    return 486", {"workers.py": "1 / 0"}).rename(tmp_path / "proxy.py")
+    code = "from sipherd.testing import PolicyKit; print(PolicyKit('proxy.py').request('INVITE', 'sip:a@b')[-1].line)"
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[4])}
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=environment, text=True)
+    assert output == "486 Busy Here\n"
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import sipherd
-from proxy.api.request import Request
 from workers.policy.policy_script import load_policy
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings
 from workers.settings.dependencies import GATEWAY, GATEWAY_SET, NOTHING, POLICY_REQUIREMENTS, REQUIREMENTS, SCRIPT_TABLE
@@ -76,7 +75,6 @@ def test_every_setting_declares_its_requirements():
         *dir(sipherd),
         *dir(sipherd.Request),
         *dir(sipherd.Server),
-        *dir(Request),
     }
 
 

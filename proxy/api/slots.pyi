@@ -1,3 +1,0 @@
-"""Type stub. Importing the module installs the fast attribute slots."""
-
-def put_method(owner: type, name: str, method: object) -> None: ...

@@ -1,1 +1,0 @@
-"""Released import paths of the policy API. These modules only re-export, and are frozen."""

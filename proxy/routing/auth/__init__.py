@@ -1,1 +1,0 @@
-"""Re-exports `User`, so that policies written for earlier releases can still import it from here."""

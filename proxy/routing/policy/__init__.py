@@ -1,1 +1,0 @@
-"""Re-exports `Request` and `Reply`, so that policies written for earlier releases can still import them from here."""
