@@ -16,6 +16,9 @@ from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 
+# takes an AoR, the selection and the time in ms; returns False if it has removed nothing
+BindingRemover = Callable[[bytes, Callable[[Binding], bool], int], bool]
+
 
 def aors_of(addresses: Iterable[tuple[str, str]], config: Config) -> set[str]:
     """Return the SIP URIs under which users or aliases can register."""
@@ -28,12 +31,16 @@ def aors_of(addresses: Iterable[tuple[str, str]], config: Config) -> set[str]:
 
 
 class BindingRevoker:
-    """Edits this node's location table. The removals are replicated and stored like any other."""
+    """Edits this node's location table, whose removals are replicated and stored like any other.
 
-    def __init__(self, process_context: ChildProcessContext) -> None:
+    `remove_bindings` replaces that table in sql-only mode.
+    """
+
+    def __init__(self, process_context: ChildProcessContext, remove_bindings: BindingRemover | None = None) -> None:
         self._process_context = process_context
         rules = build_registrar_rules(process_context)
         self._editor = LocationEditor(process_context.tables.location, rules, HybridClock())
+        self._remove_bindings = remove_bindings or self._editor.remove_bindings
 
     def revoke(self, addresses: Iterable[tuple[str, str]], is_revoked: Callable[[Binding], bool]) -> None:
         """Remove the selected bindings of users or aliases. Permanent ones stay, because an operator has added them."""
@@ -42,8 +49,6 @@ class BindingRevoker:
             with suppress(BadMessage):  # such a name cannot have registered
                 uri = parse_uri(aor.encode())
                 for key in (domains.aor_key_for_uri(uri), *domains.alternative_aor_keys(uri)):
-                    if self._editor.remove_bindings(
-                        key, lambda each: each.expires_at != 0 and is_revoked(each), wall_ms()
-                    ):
+                    if self._remove_bindings(key, lambda each: each.expires_at != 0 and is_revoked(each), wall_ms()):
                         event = HistoryEvent(EventKind.UNREGISTERED, wall_ms(), key, phrase=b"password revoked")
                         self._process_context.log.add_to_event_history(event)

@@ -180,10 +180,10 @@ class StorageProcess:
                 mirror.copy_cdrs = self.cdr_writer.copy_now
         self.gateway_loader = GatewayTableLoader(process_context, self.database_set.databases)
         process_context.reload_prepare_callback = self.prepare_reload
-        self._setup_provisioned_data()
         self.sql_only_registrar: SqlOnlyRegistrar | None = None
         if settings.mode == SQL_ONLY:
             self.sql_only_registrar = SqlOnlyRegistrar(process_context, self.database_set, self.query_handler)
+        self._setup_provisioned_data()
         self.handler_by_query_kind = self._build_query_handlers()
         poll_intervals = [table.remote_change_poll_interval_s for table in self.database_set.mirrored_tables]
         self.idle_sleep_s = min([MAX_IDLE_SLEEP_S, *poll_intervals])
@@ -204,7 +204,9 @@ class StorageProcess:
         )
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
-        self.user_watch = UserWatch(self.process_context, invalidator, self.query_handler.subscriber_reads)
+        remove_bindings = None if self.sql_only_registrar is None else self.sql_only_registrar.remove_bindings
+        reads = self.query_handler.subscriber_reads
+        self.user_watch = UserWatch(self.process_context, invalidator, reads, remove_bindings)
         self.settings_writer = SettingsWriter(
             self.query_handler, self.directory_loader, self.provisioning_replicator, self.wake_fd
         )

@@ -8,7 +8,7 @@ locked from the first read until the commit.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -223,6 +223,17 @@ class SqlOnlyRegistrar:
                 )
             rows = [ascii_only_row(row) for row in change.rows_to_write] if ascii_only else change.rows_to_write
             self.row_upserter_by_sql_dialect[dialect.name].upsert_rows(connection, rows)
+
+    def remove_bindings(self, aor: bytes, is_selected: Callable[[Binding], bool], now_ms: int) -> bool:
+        """Delete the rows of an AoR's selected live bindings; return False if there is none."""
+
+        def remove(connection: Connection) -> bool:
+            stored, known_rows = self._lock_bindings(connection, aor)
+            remaining = [each for each in stored if not (each.is_live(now_ms // 1_000) and is_selected(each))]
+            self._write_changes(connection, aor, known_rows, remaining, False)
+            return len(remaining) < len(stored)
+
+        return self.database_set.run_in_transaction(remove)
 
     def handle_location_lookup(self, query: StorageQuery) -> None:
         """Send the worker an AoR's location record, then those of the same user name in other domains."""

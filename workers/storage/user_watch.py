@@ -24,9 +24,10 @@ from proxy.storage.provisioned import list_replicated_tables
 from proxy.storage.queries import FieldValues
 from proxy.versions.hlc import version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.revoked_bindings import BindingRevoker
+from workers.runtime.revoked_bindings import BindingRemover, BindingRevoker
 from workers.storage.aliases import column_text
-from workers.storage.database import make_engine
+from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.database import SqlStatementRejected, make_engine
 from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
 from workers.storage.query_handlers import SUBSCRIBER_COLUMNS, SubscriberRead
 from workers.storage.row_caches import RowCacheInvalidator
@@ -40,12 +41,17 @@ _WORKER_CLOCK_LAG_MS: Final = 5  # a worker reads its clock shortly before it ta
 
 
 class UserWatch:
-    """`reads` are the latest rows that workers have got from this process."""
+    """`reads` are the latest rows that workers have got from this process. `remove_bindings` is for sql-only mode."""
 
     def __init__(
-        self, process_context: ChildProcessContext, caches: RowCacheInvalidator, reads: Iterable[SubscriberRead]
+        self,
+        process_context: ChildProcessContext,
+        caches: RowCacheInvalidator,
+        reads: Iterable[SubscriberRead],
+        remove_bindings: BindingRemover | None = None,
     ) -> None:
         self._process_context, self._caches, self._reads = process_context, caches, reads
+        self._remove_bindings = remove_bindings
         self._results: queue.SimpleQueue[UserChanges] = queue.SimpleQueue()
         self._steps: Iterator[bool] = iter(())
 
@@ -105,7 +111,7 @@ class UserWatch:
             yield True
 
     def _revoke(self, revocations: Iterable[Revocation]) -> None:
-        revoker, reads_by_name = BindingRevoker(self._process_context), defaultdict(list)
+        revoker, reads_by_name = BindingRevoker(self._process_context, self._remove_bindings), defaultdict(list)
         for read_at_ms, rows in self._reads:
             for row in rows:
                 reads_by_name[column_text(row[0])].append((read_at_ms, row))
@@ -113,7 +119,7 @@ class UserWatch:
             since_ms = self._find_first_use(each, reads_by_name[each.user[0]])
             try:
                 revoker.revoke([each.user, *each.aliases], partial(self._is_revoked, since_ms))
-            except ShmError as error:
+            except (ShmError, DatabaseUnavailable, SqlStatementRejected) as error:
                 self._process_context.log.error("bindings not removed", user="@".join(each.user), reason=error)
 
     def _find_first_use(self, revocation: Revocation, reads: list[tuple[int, FieldValues]]) -> int | None:

@@ -93,6 +93,7 @@ from workers.storage.process import (
 )
 from workers.storage.setup import create_tables
 from workers.storage.shutdown_marker import consume_shutdown_marker, write_shutdown_marker
+from workers.storage.user_scanner import Revocation, UserChanges
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
 
 WRITE_BACK, WRITE_THROUGH = "single-instance-sql-write-back", "single-instance-sql-write-through"
@@ -868,6 +869,17 @@ def test_same_username_in_different_domains_is_kept_apart(storage):
     ((status, reason, _),) = storage.query(QueryKind.REGISTER, stale, source, b"127.0.0.1:5060")
     assert (status != b"200", reason != b"OK") == (True, True), "its CSeq is out of order"
     assert storage.query_parts(QueryKind.REGISTER, b"no SIP", source, b"")[0].status == QueryStatus.FAILED
+
+
+@pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
+def test_sql_only_deletes_the_contacts_of_a_revoked_password(storage):
+    source = Address.parse(b"127.0.0.1", 5070).sockaddr
+    for user in ("alice", "bob"):
+        storage.query(QueryKind.REGISTER, build_register(user, 5071, domain="example.com"), source, b"127.0.0.1:5060")
+    assert storage.users() == {"alice", "bob"}
+    changes = UserChanges({}, [Revocation(("alice", "example.com"), [], None)])
+    assert all(storage.process.user_watch.apply(changes))
+    assert storage.users() == {"bob"}
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "use_domain": False, "auth": True}])
