@@ -1,6 +1,7 @@
 """The model of the whole configuration file, with one frozen model per section."""
 
 import ipaddress
+import os
 from pathlib import Path
 from typing import Annotated, Any, Final, Self, TypeVar
 
@@ -28,10 +29,11 @@ from workers.settings.streams import StreamSettings, TlsSettings
 from workers.settings.tracing import TraceSettings
 from workers.settings.value_types import SettingsSection
 from workers.settings.webhook import WebhookSettings
-from workers.tables.runtime_dir import find_durable_path
+from workers.tables.runtime_dir import find_durable_path, is_in_state_directory
 
 AnySection = TypeVar("AnySection", bound=SettingsSection)
 _CDR_FILE_NAME: Final = "cdr.jsonl"
+_DATABASE_FILE_NAME: Final = "sipherd.db"
 _CALL_EVENTS: Final = frozenset(("call_started", "call_ended"))
 
 
@@ -122,6 +124,16 @@ class Config(SettingsSection):
         if self.dialog.enabled and "cdr_file" not in written and (self.gateways or self.dialog.cdr_tables):
             directory = self.node.runtime_dir
             self._apply_default("dialog", "cdr_file", find_durable_path(directory, directory / _CDR_FILE_NAME))
+        return self
+
+    @model_validator(mode="after")
+    def _put_default_database_in_state_directory(self) -> Self:
+        """Use the service's state directory, because it cannot write to /etc. An existing database stays in use."""
+        directory = self.node.runtime_dir
+        path = find_durable_path(directory, directory / _DATABASE_FILE_NAME)
+        is_unused = not os.path.exists(self.storage.urls[0].removeprefix("sqlite:///"))
+        if "urls" not in self.storage.model_fields_set and is_in_state_directory(path) and is_unused:
+            self._apply_default("storage", "urls", (f"sqlite:///{path}",))
         return self
 
     @model_validator(mode="after")

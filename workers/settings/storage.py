@@ -45,7 +45,8 @@ class StorageSettings(SettingsSection):
         Field(min_length=1, max_length=8, repr=False, validate_default=True, examples=[["sqlite:///var/sipherd.db"]]),
     ] = ("sqlite:///var/sipherd.db",)
     """Database URLs in order of preference. If set, the tables `domain`, `address` and `dbaliases`
-    are read. The default is used only if another setting needs a database.
+    are read. The default is used only if another setting needs a database. If that file does not exist and
+    `runtime_dir` is in /var/lib or /run, as with the package, the default is `sipherd.db` in the state directory.
     """
 
     mode: LocationMode = NO_DB

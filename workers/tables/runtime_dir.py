@@ -61,6 +61,11 @@ def find_durable_path(runtime_dir: Path, path: Path) -> Path:
     return _DURABLE_ROOT / path.relative_to(VOLATILE_ROOT) if has_counterpart and not os.path.exists(path) else path
 
 
+def is_in_state_directory(path: Path) -> bool:
+    """Return True if a file is in /var/lib, where the package and the container image keep their state."""
+    return path.is_relative_to(_DURABLE_ROOT)
+
+
 def lock_runtime_dir(directory: Path) -> int:
     """Lock the runtime directory and return the lock's descriptor, which children inherit."""
     path = directory / LOCK_FILE

@@ -47,6 +47,26 @@ def test_default_cdr_file_stays_on_disk_if_the_tables_are_in_memory(tmp_path, mo
 
 
 @pytest.mark.parametrize(
+    ("directory", "has_database", "expected"),
+    [
+        ("lib/sipherd", False, "lib/sipherd"),
+        ("run/sipherd", False, "lib/sipherd"),
+        ("lib/sipherd", True, "var"),
+        ("tmp", False, "var"),
+    ],
+)
+def test_default_database_is_where_the_service_can_write(tmp_path, monkeypatch, directory, has_database, expected):
+    monkeypatch.setattr(runtime_dir, "VOLATILE_ROOT", tmp_path / "run")
+    monkeypatch.setattr(runtime_dir, "_DURABLE_ROOT", tmp_path / "lib")
+    (tmp_path / "lib/sipherd").mkdir(parents=True)
+    (tmp_path / "var").mkdir()
+    if has_database:
+        (tmp_path / "var/sipherd.db").touch()
+    config = load_config_text(tmp_path, f'[node]\nruntime_dir = "{directory}"\n[auth]\nenabled = true\n')
+    assert config.storage.urls == (f"sqlite:///{tmp_path / expected}/sipherd.db",)
+
+
+@pytest.mark.parametrize(
     ("text", "tag"),
     [(ONE_TAG, "vip"), (ONE_TAG + '[dialog]\nsharing_tag = ""\n', ""), (ONE_TAG + "anycast = true\n", ""), ("", "")],
 )
