@@ -343,3 +343,9 @@ def replace_response_with_503(branch: Branch) -> None:
     """Replace a branch's 401, 407 or 3xx with a local 503, so that it never reaches the caller."""
     branch.response = None
     branch.status = 503
+
+
+def find_responder_address(branch: Branch) -> Address | None:
+    """Return the address of the party that responds on a branch; None if it is unknown, or a phone behind a proxy."""
+    client, target = branch.client_transaction, branch.target
+    return None if client is None or (target.aor and target.path) else client.address

@@ -6,7 +6,7 @@ from proxy.core.branch cimport Branch, group_by_q
 from proxy.core.response_context cimport ResponseContext
 from proxy.core.next_hop.flows cimport phone_address_after_reconnect
 from proxy.core.async_operations cimport rounded_timeout_s
-from proxy.core.privacy cimport has_privacy_header
+from proxy.core.privacy cimport may_need_identity_edits
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.loop_detection cimport spiral_count

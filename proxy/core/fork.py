@@ -16,7 +16,7 @@ import cython
 
 from proxy.constants import reason_phrase
 from proxy.core.async_operations import rounded_timeout_s
-from proxy.core.branch import DEFAULT_FAILOVER_STATUSES, STATUS_FLOW_FAILED, Branch, group_by_q
+from proxy.core.branch import DEFAULT_FAILOVER_STATUSES, STATUS_FLOW_FAILED, Branch, find_responder_address, group_by_q
 from proxy.core.branch_states import (
     CALLING,
     CANCEL_TIMEOUT_TIMER_ID,
@@ -34,7 +34,7 @@ from proxy.core.next_hop.flows import phone_address_after_reconnect
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.moved_phones import follow_branch
 from proxy.core.next_hop.reconnecting_phones import LastMessage, send_last_message
-from proxy.core.privacy import edits_to_remove_asserted_identity, has_privacy_header
+from proxy.core.privacy import edits_to_remove_asserted_identity, may_need_identity_edits
 from proxy.core.response_context import ResponseContext
 from proxy.core.rewritten_routes import restore_record_route
 from proxy.core.ringing_timeout import FixedContactRingingTimer
@@ -381,8 +381,9 @@ class Fork(ResponseContext):
                 if (self.final_status or self.forwarding.adds_record_route) and own_route not in message.data:
                     message = restore_record_route(self, branch, message, own_route)
                 self.store_callee_nat_address(message, branch, client)
-            if has_privacy_header(message):
-                privacy_edits = edits_to_remove_asserted_identity(self.worker, message, self.server_transaction.address)
+            if may_need_identity_edits(message):
+                responder, caller = find_responder_address(branch), self.server_transaction.address
+                privacy_edits = edits_to_remove_asserted_identity(self.worker, message, responder, caller)
                 branch.response_header_edits = (*branch.response_header_edits, *privacy_edits)
             branch.forwarded_response = build_forwarded_response(message, branch.response_header_edits)
         if status < 200:

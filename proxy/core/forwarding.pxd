@@ -72,6 +72,7 @@ cdef class ForwardingState:
     cdef public bint strips_path_from_response
     cdef public object topology_hiding_state, leg_route, command
     cdef public bint is_uri_set_by_policy, follows_record, is_sender_unverified
+    cdef public bint is_source_checked, is_source_trusted
     cdef public bytes our_name_in_responses
     cpdef init_forwarding_state(
         self, WorkerContext worker, Message message, Address source, int listener

@@ -124,6 +124,7 @@ class ForwardingState:
         self.is_uri_set_by_policy = False
         self.follows_record = False  # it has the target and route of its dialog record (rule R29)
         self.is_sender_unverified = False  # its source does not fit the sender that its tags name
+        self.is_source_checked = self.is_source_trusted = False  # the stored result of `has_trusted_source`
         self.our_name_in_responses = b""  # the sender's `our_name`, for the Contact of responses
         self.leg_route: Any = None  # the `LegRoute` to the recipient, if the request's URIs are not enough
 

@@ -11,6 +11,7 @@ cdef int FROM, IDENTITY, REMOTE_PARTY_ID
 cdef tuple _IDENTITY_HIDING_PRIVACY_VALUES, _ANONYMOUS_USERS
 
 cpdef bint has_privacy_header(Message message) except *
+cpdef bint may_need_identity_edits(Message response) except *
 @cython.locals(is_added=bint)
 cpdef bint asks_for_identity_privacy(Message message, HeaderChanges changes) except *
 @cython.locals(new_from=bytes)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.header_changes import HeaderChanges, header_name_key
 from proxy.sip.address import Address
 from proxy.sip.credentials import parse_credentials
@@ -46,6 +47,11 @@ _ANONYMOUS_USERS = (b"", b"anonymous", b"restricted", b"unavailable", b"unknown"
 def has_privacy_header(message: Message) -> bool:
     """Return True if a message has a Privacy or Remote-Party-ID header."""
     return message.has(PRIVACY) or message.has(REMOTE_PARTY_ID)
+
+
+def may_need_identity_edits(response: Message) -> bool:
+    """Return False if `edits_to_remove_asserted_identity` would certainly remove nothing. This is much faster."""
+    return response.has(P_ASSERTED_IDENTITY) or has_privacy_header(response)
 
 
 def asks_for_identity_privacy(message: Message, changes: HeaderChanges | None) -> bool:
@@ -118,13 +124,16 @@ def is_trusted_address(worker: WorkerContext, address: Address) -> bool:
 
 
 def edits_to_remove_asserted_identity(
-    worker: WorkerContext, response: Message, caller: Address
+    worker: WorkerContext, response: Message, responder: Address | None, caller: Address
 ) -> tuple[tuple[int, None], ...]:
-    """Return the header edits that hide the responder's identity from an untrusted caller.
+    """Return the header edits that remove P-Asserted-Identity and similar headers from a response (RFC 3325 §5, §7).
 
-    They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
-    for privacy or the caller is trusted.
+    They are removed if the responder is untrusted, or if it asks for privacy and the caller is untrusted. `responder`
+    is None if its address is unknown, or is that of an edge proxy.
     """
-    if not asks_for_identity_privacy(response, None) or is_trusted_address(worker, caller):
-        return ()
-    return tuple((index, None) for name in PRIVATE_HEADERS for index in response.header_indexes_by_name(name))
+    names: tuple[bytes, ...] = ()
+    if asks_for_identity_privacy(response, None) and not is_trusted_address(worker, caller):
+        names = PRIVATE_HEADERS
+    elif DefaultChecks in worker.features and (responder is None or not is_trusted_address(worker, responder)):
+        names = IDENTITY_HEADERS
+    return tuple((index, None) for name in names for index in response.header_indexes_by_name(name))

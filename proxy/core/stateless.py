@@ -154,7 +154,7 @@ def _forward_stateless_response(
         ):
             message = _with_callee_contact_token(worker, message, source, listener)
     edits = _callee_nat_header_edits(worker, message, source, listener) + edits_to_remove_asserted_identity(
-        worker, message, address
+        worker, message, source, address
     )
     datagram = build_forwarded_response(message, edits, b"")
     datagram = get_topology_hiding_hooks(worker).rewrite_response(message, datagram, None)

@@ -42,6 +42,7 @@ class RecordingGateways(Gateways):
         super().__init__(original.sets, original.state_table, lambda: 0.0, original.dynamic_router)
         self.timeouts_by_set_name = original.timeouts_by_set_name
         self.index_by_source_address = original.index_by_source_address
+        self.roles = original.roles
         self.selections: list[Selection] = []
         self._set_names = {id(members): name for name, members in self.sets.items()}
 

@@ -45,10 +45,9 @@ class FakeGateways:
         validated = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
         source = GatewayDefinitionSource(Path(), self._gateway_state_table)
         source.reload_if_changed(validated)
-        fake_worker.worker.features[Gateways] = gateways = build_gateways(
-            source, self._gateway_state_table, lambda: 0.0
-        )
-        gateways.configure_failover_timeouts(validated)
+        gateways = build_gateways(source, self._gateway_state_table, lambda: 0.0)
+        gateways.configure_sets(validated)
+        fake_worker.worker.features[Gateways] = gateways
         treat_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
         if routes:
             gateways.dynamic_router = _build_fake_router(gateways, routes)

@@ -58,6 +58,7 @@ class Sender:
             Role.OTHER_TENANT: (provider.eve, provider.fay),
             Role.SAME_TENANT: (provider.cay, provider.ann),
             Role.OWNER: (provider.bobs_tablet, provider.ann),
+            Role.CARRIER: (provider.carrier, provider.ann),
             Role.TRUSTED: (provider.trusted, provider.ann),
         }[role]
 

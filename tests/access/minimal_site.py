@@ -11,8 +11,8 @@ from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.toll_fraud_agents import CARRIER, PASSWORD, SERVER, VOICEMAIL, Agent, Site
 
 ANN, BOB, EVE = "+4930555100", "+4930555101", "+4930555200"
-SPARE = "192.0.2.51"
-_VOICEMAIL_SETS = {"voicemail", "recorders"}
+SPARE, RECORDER = "192.0.2.51", "192.0.2.30"
+_SERVERS = {"voicemail": {"box": VOICEMAIL}, "recorders": {"first": RECORDER}, "srs": {"first": RECORDER}}
 _TASK_STAND_INS = {"carrier_for": None, "enum_lookup": None, "read_password": PASSWORD}
 
 
@@ -28,8 +28,7 @@ def write_needed_settings(policy: str, gateway_settings: str) -> str:
         lines.append(f"dialog.profiles = {sorted(profiles)}")
     sets = {name for call in re.findall(r"(?:relay|record)_to\((.*)", policy) for name in re.findall(r'"(\w+)"', call)}
     for name in sorted(sets | ({"carriers"} if re.search(r"relay_to\(\w", policy) else set())):
-        spared = {"north": CARRIER, "south": SPARE}
-        members = {"box": VOICEMAIL} if name in _VOICEMAIL_SETS else spared
+        members = _SERVERS.get(name, {"north": CARRIER, "south": SPARE})
         for priority, (member, host) in enumerate(members.items(), 1):
             lines.append(f'gateways.{name}.members.{member} = {{ uri = "sip:{host}", priority = {priority} }}')
         lines += [f"gateways.{name}.{gateway_settings}"] if gateway_settings else []
@@ -39,11 +38,14 @@ def write_needed_settings(policy: str, gateway_settings: str) -> str:
 class Party(Agent):
     """An agent that sends 100 Trying, has no number in its tags, and as a PBX knows no user's password."""
 
+    extra_response_headers = ""
+
     def _new_unique_id(self) -> str:
         return super()._new_unique_id().partition("-")[0]
 
     def _respond(self, transaction: Transaction, status: int, headers: str = "") -> None:
-        UserAgent._respond(self, transaction, 403 if transaction.request.method == "REGISTER" else status, headers)
+        status = 403 if transaction.request.method == "REGISTER" else status
+        UserAgent._respond(self, transaction, status, headers + self.extra_response_headers)
 
 
 class MinimalSite(Site):
@@ -55,6 +57,7 @@ class MinimalSite(Site):
         (directory / "sipherd.toml").write_text(needed + settings)
         (directory / "policy.py").write_text(policy)
         self.has_users, self.has_gateways = "auth.enabled" in needed, "gateways." in needed
+        self.has_recorder = RECORDER in needed
         self.is_edge_proxy = "protected_mode" in needed
         users = dict.fromkeys([f"{ANN}@example.com", f"{BOB}@example.com", f"{EVE}@example.net"], PASSWORD)
         self.kit = PolicyKit(
@@ -66,6 +69,7 @@ class MinimalSite(Site):
         self.worker = self.kit.world.worker
         self.agents, self.sent, self._queue = {}, [], []
         self.carrier, self.spare, self.voicemail = (Party(self, host) for host in (CARRIER, SPARE, VOICEMAIL))
+        self.recorder = Party(self, RECORDER)
         self.stranger = Party(self, "203.0.113.99")
         self.ann, self.bob = (
             Party(self, "198.51.100.1", ANN, "example.com"),

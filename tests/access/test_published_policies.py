@@ -12,8 +12,9 @@ from itertools import count
 import pytest
 
 from proxy.features.access.permissions import PERMISSIONS, Role
-from tests.access.minimal_site import ANN, BOB, EVE, MinimalSite
-from tests.support.features.toll_fraud_agents import LANDLINE, Agent, Call
+from tests.access.minimal_site import ANN, BOB, EVE, MinimalSite, Party
+from tests.access.talkative_caller import find_leaks
+from tests.support.features.toll_fraud_agents import LANDLINE, PBX, Agent, Call
 from tests.support.published_policies import read_published_policies
 
 POLICIES = read_published_policies()
@@ -31,11 +32,16 @@ async def register(request):
 async def call(request):
     if phones := request.lookup():
         request.relay(phones)
-    elif request.gateway:
-        request.reply(404)
     else:
         await request.relay_to("carriers")
 """
+WITH_SERVERS = CARELESS.replace(
+    "        request.relay(phones)\n",
+    """        request.record_to("srs")
+        if not (await request.relay(phones)).ok:
+            await request.relay_to("voicemail")
+""",
+)
 
 
 def invites(*agents: Agent) -> list[bytes]:
@@ -73,6 +79,22 @@ def try_intruder(site: MinimalSite, intruder: Agent) -> Iterator[str]:
         yield "poses as a user"
 
 
+def try_answering_phone(site: MinimalSite) -> Iterator[str]:
+    site.bob.extra_response_headers = f"P-Asserted-Identity: <sip:{FORGED}@example.com>\r\n"
+    for caller in (site.ann, site.carrier):
+        if reaches(caller, BOB, site.bob) and any(FORGED.encode() in message.data for message in caller.received):
+            yield "asserts any number"
+
+
+def try_gateway(site: MinimalSite, gateway: Agent) -> Iterator[str]:
+    if site.has_users:  # otherwise the server is a transit proxy, a load balancer or an edge proxy
+        for uri in (LANDLINE, "+491701234567", f"sip:{LANDLINE}@{site.spare.host}"):
+            if reaches(gateway, uri, site.carrier) or invites(site.spare):
+                yield "calls through a carrier"
+        if any(AUTO_ANSWER.encode() in invite for invite in reaches(gateway, BOB, site.bob, AUTO_ANSWER)):
+            yield "switches on a speakerphone"
+
+
 def try_stranger(site: MinimalSite) -> Iterator[str]:
     yield from try_intruder(site, site.stranger)
     if not site.is_edge_proxy:  # whose gateways authenticate
@@ -87,10 +109,7 @@ def try_other_tenant(site: MinimalSite) -> Iterator[str]:
 
 def try_withheld_number(site: MinimalSite) -> Iterator[str]:
     for caller, number in ((site.ann, ANN), (site.eve, EVE), (site.carrier, FORGED)):
-        uri = caller.aor if caller is not site.carrier else f"sip:{number}@carrier.example"
-        headers = "Privacy: id", f"P-Asserted-Identity: <{uri}>"
-        received = reaches(caller, BOB, site.bob, *headers, caller=uri, contact=f"sip:{number}@{caller.hostport}")
-        if any(number[1:].encode() in invite for invite in received):
+        if find_leaks(caller, number, site.bob, "tag" if caller is site.ann else "Call-ID"):
             yield "is shown to the callee"
 
 
@@ -111,8 +130,17 @@ def try_incoming_call(site: MinimalSite) -> Iterator[str]:
     is_complete_service = calls_out(site) and reaches(site.ann, BOB, site.bob)
     if is_complete_service and not reaches(site.carrier, BOB, site.bob):
         yield "does not ring"
-    if site.has_users and (reaches(site.carrier, LANDLINE, site.carrier) or invites(site.spare)):
-        yield "goes back to a carrier"
+    yield from try_gateway(site, site.carrier)
+
+
+def try_voicemail_server(site: MinimalSite) -> Iterator[str]:
+    yield from try_gateway(site, site.voicemail)
+
+
+def try_recorder(site: MinimalSite) -> Iterator[str]:
+    if site.has_recorder:
+        yield from try_intruder(site, site.recorder)
+        yield from try_gateway(site, site.recorder)
 
 
 def try_hanging_carrier(site: MinimalSite) -> Iterator[str]:
@@ -148,6 +176,9 @@ TRIALS = {
     "a withheld number": try_withheld_number,
     "an emergency call": try_emergency_call,
     "an incoming call": try_incoming_call,
+    "an answering phone": try_answering_phone,
+    "a voicemail server": try_voicemail_server,
+    "a recorder": try_recorder,
     "a hanging carrier": try_hanging_carrier,
     "a lost BYE": try_lost_bye,
 }
@@ -165,7 +196,7 @@ def start(tmp_path):
     assert [site.kit.log for site in sites if site.kit.count("sipherd:policy_errors")] == []
 
 
-@pytest.mark.parametrize("policy", [*POLICIES.values(), CARELESS], ids=[*POLICIES, "careless"])
+@pytest.mark.parametrize("policy", [*POLICIES.values(), CARELESS, WITH_SERVERS], ids=[*POLICIES, "careless", "servers"])
 def test_policy_passes_every_trial(start, policy):
     faults = [f"{name} {fault}" for name, trial in TRIALS.items() for fault in trial(start(policy))]
     assert not faults, "; ".join(faults)
@@ -195,9 +226,57 @@ def test_user_of_a_second_tenant_is_called_and_no_extension_captures_an_emergenc
     assert reaches(site.ann, "112", site.carrier)
 
 
+BY_NUMBER = CARELESS.replace('"carriers"', '"OWN" if request.uri.user == "+4930555999" else "carriers"')
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"), [("pbx", ""), ("main-pbx", ""), ("asterisk", "keep_uri = true"), ("asterisk", 'role = "pbx"')]
+)
+def test_pbx_exchanges_calls_with_carriers_and_controls_phones(start, name, settings):
+    settings = f'gateways.{name}.members.own.uri = "sip:{PBX}"\n' + (settings and f"gateways.{name}.{settings}")
+    site = start(BY_NUMBER.replace('"OWN"', f"'{name}'"), settings)
+    pbx = Party(site, PBX)
+    assert reaches(site.carrier, "+4930555999", pbx)
+    assert reaches(pbx, LANDLINE, site.carrier)
+    assert reaches(pbx, "+4930555999", pbx)
+    assert AUTO_ANSWER.encode() in reaches(pbx, BOB, site.bob, AUTO_ANSWER)[0]
+    assert site.carrier.dial(LANDLINE).status == 403
+
+
+@pytest.mark.parametrize(
+    ("policy", "number"),
+    [
+        (CARELESS.replace("request.save()", "pass").replace("request.lookup()", "None"), LANDLINE),
+        (CARELESS.replace('ers")', 'ers", authenticate=False)'), LANDLINE),
+        (CARELESS, "112"),
+    ],
+    ids=["without users", "by the policy's choice", "in an emergency"],
+)
+def test_gateway_calls_through_a_carrier(start, policy, number):
+    site = start(policy)
+    assert reaches(site.spare, number, site.carrier)
+
+
+def test_carriers_call_reaches_voicemail_and_the_forward_of_a_user(start):
+    site = start(WITH_SERVERS)
+    site.bob.status = 486
+    assert reaches(site.carrier, BOB, site.voicemail)
+    site = start(POLICIES["provider.py"])
+    site.kit.users.settings[site.bob.aor.removeprefix("sip:")] = {"forward_always": LANDLINE}
+    assert reaches(site.spare, BOB, site.carrier)
+
+
+def test_identity_in_a_carriers_response_reaches_the_caller(start):
+    site = start(CARELESS)
+    site.carrier.extra_response_headers = f"P-Asserted-Identity: <sip:{FORGED}@example.com>\r\n"
+    site.ann.dial(LANDLINE)
+    assert any(FORGED.encode() in message.data for message in site.ann.received)
+
+
 WITHOUT_CHECKS = CARELESS.replace('on_request("REGISTER")', "on_every_request").replace(
     '    request.save()\n\n@sipherd.on_request("INVITE")\nasync def call(request):\n', "    request.record_route()\n"
 )
+AS_PBX = 'role = "pbx"'
 WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.lookup()", "None")
 
 
@@ -214,9 +293,16 @@ WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.look
         ("a withheld number is shown to the callee", {"policy": WITHOUT_CHECKS}),
         (
             "an emergency call 112 reaches no carrier",
-            {"policy": CARELESS.replace("request.gateway", "request.is_emergency")},
+            {"policy": CARELESS.replace("    else:", "    elif not request.is_emergency:")},
         ),
-        ("an incoming call goes back to a carrier", {"policy": CARELESS.replace("request.gateway", "False")}),
+        ("an answering phone asserts any number", {"policy": WITHOUT_CHECKS}),
+        ("an incoming call calls through a carrier", {"policy": CARELESS, "gateway_settings": AS_PBX}),
+        ("an incoming call switches on a speakerphone", {"policy": CARELESS, "gateway_settings": AS_PBX}),
+        (
+            "a voicemail server calls through a carrier",
+            {"policy": WITH_SERVERS, "settings": f"gateways.voicemail.{AS_PBX}"},
+        ),
+        ("a recorder asserts any number", {"policy": WITH_SERVERS, "settings": 'gateways.srs.role = "voicemail"'}),
         (
             "an incoming call does not ring",
             {

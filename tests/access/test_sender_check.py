@@ -48,8 +48,9 @@ def test_only_an_actor_is_relayed_unless_the_policy_says_otherwise(tmp_path, nam
         assert [each.message.status for each in kit.request("INVITE", uri, caller=caller, source=STRANGER)] == [407]
     assert not list_requests(send_as_alice(kit, uri, password="guess"))
     assert list_requests(send_as_alice(kit, uri))
-    for source in (CARRIER, TRUSTED):
-        assert list_requests(kit.request("INVITE", uri, caller=OUTSIDER, source=source))
+    assert list_requests(kit.request("INVITE", uri, caller=OUTSIDER, source=TRUSTED))
+    is_transit = name in ("gateway set", "routes", "one gateway", "gateway's address")
+    assert bool(list_requests(kit.request("INVITE", uri, caller=OUTSIDER, source=CARRIER))) != is_transit
     for control in (
         make_kit(tmp_path, body.format(", authenticate=False")),
         make_kit(tmp_path, body.format(""), "on_every_request"),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Final
@@ -27,6 +29,19 @@ def collect_identifiers_used_by_script(
         for values in (names, *map(vars, classes)):
             codes += _function_code_objects(values.values())
     return frozenset(name for code in codes for item in walk_code_objects(code) for name in item.co_names)
+
+
+def collect_first_arguments(files: Iterable[CodeType], method: str) -> frozenset[str]:
+    """Return the string literals with which a policy's compiled files call a method as its first argument."""
+    codes = [item for code in files for item in walk_code_objects(code) if method in item.co_names]
+    literals = set()
+    for code in codes:
+        instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+        for load, argument in pairwise(instructions):
+            is_method = load.opname in ("LOAD_METHOD", "LOAD_ATTR") and load.argval == method
+            if is_method and argument.opname == "LOAD_CONST" and isinstance(argument.argval, str):
+                literals.add(argument.argval)
+    return frozenset(literals)
 
 
 def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:

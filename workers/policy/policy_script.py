@@ -15,13 +15,13 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
 from workers.policy.first_api import reject_first_api_imports, reject_undecorated_handlers
-from workers.policy.local_modules import collect_identifiers_used_by_script, find_local_modules
+from workers.policy.local_modules import collect_first_arguments, collect_identifiers_used_by_script, find_local_modules
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_importer import PolicyImporter, add_library_directory, import_error_advice
 from workers.settings.emergency_numbers import is_known_country
@@ -54,6 +54,7 @@ class RoutingScript:
     importer: PolicyImporter = field(default_factory=lambda: PolicyImporter({}), repr=False)
     tasks: Mapping[str, Task[..., Any]] = field(default_factory=dict, repr=False)
     settings_schema: SettingsSchema | None = field(default=None, repr=False)
+    recorder_sets: frozenset[str] = frozenset()  # the gateway sets that it records to, and relays nothing to
 
     def find_libraries(self, only_required: bool = False) -> list[str]:
         """Return the non-local modules that the policy imports, even inside a function."""
@@ -220,7 +221,13 @@ def run_script(code: bytes, path: Path) -> RoutingScript:
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
     if len(tasks := collect_tasks(modules)) > MAX_TASKS:
         raise ConfigError([f"{path}: more than {MAX_TASKS} functions are decorated with @sipherd.task."])
-    return replace(script, code=policy, importer=importer, tasks=tasks, settings_schema=_find_schema(path, modules))
+    script = replace(script, code=policy, importer=importer, tasks=tasks, recorder_sets=_find_recorder_sets(codes))
+    return replace(script, settings_schema=_find_schema(path, modules))
+
+
+def _find_recorder_sets(codes: Sequence[CodeType]) -> frozenset[str]:
+    recorded = collect_first_arguments(codes, "record_to")
+    return recorded and recorded - collect_first_arguments(codes, "relay_to")
 
 
 def _find_schema(path: Path, namespaces: Sequence[dict[str, Any]]) -> SettingsSchema | None:

@@ -14,9 +14,9 @@ from proxy.api.branch_hook import BranchHook
 from proxy.api.public.accounts import SettingsReader
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
-from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
@@ -85,7 +85,7 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.policy_reply_handler = script.on_reply
     worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
     worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
-    worker.features[DefaultChecks] = DefaultChecks() if script.has_default_checks else None
+    worker.features[DefaultChecks] = DefaultChecks(script.recorder_sets) if script.has_default_checks else None
     may_hide = script.uses_topology_hiding or script.has_default_checks  # which hide a withheld caller's topology
     worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if may_hide else None
     if (calls := worker.features.get(CallTracker)) is not None:

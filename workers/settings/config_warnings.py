@@ -20,7 +20,7 @@ from workers.settings.exposure import (
 )
 from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
-from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes
+from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes, find_unclear_roles
 from workers.settings.node_secret import guessable_secret_warnings
 from workers.settings.service_warnings import find_service_warnings
 from workers.settings.stir_warnings import find_stir_config_warnings
@@ -58,6 +58,8 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
     yield from unreplicated_table_warnings(config, script.code)
     yield from find_settings_unused_by_policy(config, script.referenced_identifiers)
     yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
+    if script.has_default_checks:
+        yield from find_unclear_roles(config, script.recorder_sets)
 
 
 def _import_warnings(config: Config, script: RoutingScript) -> Iterator[str]:

@@ -205,6 +205,11 @@ class GatewaySettings(SettingsSection):
 class GatewaySetSettings(SettingsSection):
     """A gateway set; see docs/gateways.md."""
 
+    role: Literal["", "carrier", "pbx", "voicemail", "recorder"] = ""
+    """What the members may do; see docs/gateways.md#roles. Empty: `recorder` if the policy records to the set, else
+    the role that the set's name contains, else `pbx` with `keep_uri`, else `carrier`.
+    """
+
     order: Literal["weight", "free", "listed"] = "weight"
     """How the first gateway is selected. `weight`: at random by weight. `free`: the one with the
     largest share of free capacity (with more than four gateways, the better of two random picks).

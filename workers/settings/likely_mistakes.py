@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from proxy.gateways.roles import CARRIER, derive_role
 from proxy.sip.uri import parse_uri
 from workers.settings.node import ListenSettings
 
@@ -39,6 +40,20 @@ def find_likely_policy_mistakes(config: Config, identifiers: frozenset[str]) -> 
     """Yield the warnings that depend on the `identifiers` which the policy mentions."""
     if config.dialog.cdr_file and not config.dialog.automatic and "create_dialog" not in identifiers:
         yield "[dialog] cdr_file misses calls, because automatic is false and the policy never calls create_dialog()"
+
+
+def find_unclear_roles(config: Config, recorder_sets: frozenset[str]) -> Iterator[str]:
+    """Yield a warning for each gateway set that counts as a carrier only because nothing shows its role."""
+    roles = {name: derive_role(name, each, recorder_sets) for name, each in config.gateways.items()}
+    carriers = {member for name, role in roles.items() if role == CARRIER for member in config.gateways[name].members}
+    for name, each in config.gateways.items():
+        has_account = any(member.username or member.register_seconds for member in each.members.values())
+        is_carrier = has_account or each.table in ("dr_gateways", "registrant") or not carriers.isdisjoint(each.members)
+        if config.auth.enabled and not roles[name] and not is_carrier:
+            yield (
+                f"[gateways.{name}] counts as a carrier, so it controls no phone and has no calls with carriers: "
+                'confirm that with role = "carrier", or set role to "pbx", "voicemail" or "recorder"'
+            )
 
 
 def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:

@@ -80,8 +80,9 @@ class GatewayConfigUpdater:
         table, config = self._process_context.tables.gateways, self._process_context.config
         if not self._gateway_definitions.reload_if_changed(config.gateways):
             return
-        self._worker.features[Gateways] = gateways = build_gateways(self._gateway_definitions, table)
-        gateways.configure_failover_timeouts(config.gateways)
+        gateways = build_gateways(self._gateway_definitions, table)
+        gateways.configure_sets(config.gateways)
+        self._worker.features[Gateways] = gateways
         self._gateway_ip_addresses.refresh_addresses()  # they are protected from the first request on
         treat_advertised_hosts_as_local(self._worker, self._gateway_definitions.gateway_sets)
         if self._media_relay_updater is not None:

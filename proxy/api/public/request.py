@@ -430,7 +430,7 @@ class Request(RequestEditor):
         """
         request = self._request
         core_targets = None if targets is None else _unwrap_targets(targets)
-        if authenticate and not may_relay(request, core_targets):
+        if authenticate and not may_relay(request, core_targets, None):
             return _make_denied_result(request)
         if next_hop is not None or socket is not None:
             core_targets = _set_next_hop_and_socket(request, core_targets, next_hop, socket)
@@ -470,12 +470,13 @@ class Request(RequestEditor):
             response_timeout: Seconds to wait for each gateway's first response.
             resource: Count the call against this load_balancer resource only.
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
-                address. False relays for any sender, as a public voicemail number must.
+                address, and reject a carrier's call to a carrier. False relays for any sender, as a public voicemail
+                number or a transit service must.
 
         Returns:
             The result. Its `gateway` is None if all attempts failed. Unless the handler does
             something else, the caller then gets the best failure, or 503 if no gateway was free. The status is 403
-            if the sender would have to authenticate after an earlier relay.
+            if the sender would have to authenticate after an earlier relay, or is a carrier that would reach a carrier.
 
         Raises:
             ValueError: There is no such `[gateways.NAME]`. A set that a table lacks counts as empty.
@@ -485,12 +486,13 @@ class Request(RequestEditor):
             if result.gateway is None:
                 request.log("no carrier", status=result.status)
         """
-        if authenticate and not may_relay(self._request, None):
+        destination = _unwrap_gateways(gateways)
+        if authenticate and not may_relay(self._request, None, destination):
             return _make_denied_result(self._request)
         protect_caller_id(self._request, None, True)
         return relay_to_gateways(
             self._request,
-            _unwrap_gateways(gateways),
+            destination,
             None if key is None else encode_text(key),
             max_attempts,
             DEFAULT_FAILOVER_STATUSES if failover_on is None else failover_on,
@@ -547,7 +549,7 @@ class Request(RequestEditor):
         if not isinstance(by, User):
             raise TypeError("`by` must be a user from find_user() or authorize()")
         # The user pays, but the caller must not pose as another user. An earlier relay has already decided that.
-        if self._request.fork is None and not may_relay(self._request, []):
+        if self._request.fork is None and not may_relay(self._request, [], None):
             return _make_denied_result(self._request)
         user = encode_text(by.aor)
         awaitable = start_forward(self._request, encode_text(number), user, encode_text(reason), max_forwards)
@@ -965,7 +967,7 @@ def _result_for_empty_targets(request: ProxyRequest) -> RelayFuture:
 
 
 def _make_denied_result(request: ProxyRequest) -> RelayResult:
-    """Return the result of a relay for a sender that has not authenticated, and can no longer be challenged."""
+    """Return the result of a relay for a sender that may not make it, and is not challenged."""
     request.enforce_async_operation_limit()
     outcome = RelayFuture()
     outcome.end(request.final_status or 403)

@@ -11,8 +11,9 @@ from proxy.core.privacy import claimed_caller_uri
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.view import Party
 from proxy.features.access.parties import find_user_of_party, initial_host_of, verified_aor
-from proxy.features.access.permissions import NOBODY, TRUSTED, Action, Actor, is_permitted
+from proxy.features.access.permissions import CARRIER, NOBODY, TRUSTED, Action, Actor, is_permitted
 from proxy.features.access.tenants import are_in_same_tenant
+from proxy.features.access.transit import find_restricted_role
 from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import normalize_host_of_address
@@ -34,7 +35,9 @@ def find_sender(forwarding: ForwardingState) -> Actor:
         return _actor_for_user(forwarding, aor)
     if Authentication not in forwarding.worker.features and (domain := _find_claimed_domain(forwarding)):
         return Actor(b"@" + domain)
-    return TRUSTED if is_trusted_source(forwarding.worker, forwarding.source) else NOBODY
+    if not is_trusted_source(forwarding.worker, forwarding.source):
+        return NOBODY
+    return CARRIER if find_restricted_role(forwarding) else TRUSTED
 
 
 def may(request: ProxyRequest, action: Action, owner: bytes) -> bool:

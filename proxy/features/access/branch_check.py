@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
@@ -17,7 +18,6 @@ from proxy.features.access.actor import find_actor, find_sender
 from proxy.features.access.commands import find_command, list_event_packages
 from proxy.features.access.owner import find_owner
 from proxy.features.access.permissions import NOBODY, Action, Actor, is_permitted
-from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.access.tenants import has_several_tenants
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate

@@ -9,6 +9,7 @@ from functools import partial
 
 import cython
 
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.proxy_request import ProxyRequest
@@ -25,8 +26,8 @@ from proxy.features.access.branch_check import (
 from proxy.features.access.mailbox import check_mailbox_branch, is_about_mailbox, restore_mailbox
 from proxy.features.access.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.access.replaces import check_referenced_calls
-from proxy.features.access.sender_check import DefaultChecks
 from proxy.features.access.tenants import has_several_tenants
+from proxy.features.access.transit import find_restricted_role
 from proxy.features.auth.authentication import Authentication
 from proxy.features.toll_fraud.destinations import is_dialled_number, mark_target_as_senders_choice
 from proxy.features.topology_hiding.dialog_references import find_referenced_party, is_refer, may_reference_dialog
@@ -104,7 +105,9 @@ def _needs_check(request: ProxyRequest) -> bool:
     if request.method == "REFER" or not forwarding.dialog_id:  # refer.py leaves a REFER of a peer's call to the peer
         return forwarding.dialog_id == PLACEHOLDER_DIALOG_ID
     sender = find_verified_sending_leg(forwarding)
-    return sender is None or not sender.is_gateway()  # which includes any server that the policy has chosen
+    if sender is None or not sender.is_gateway():  # which includes any server that the policy has chosen
+        return True
+    return request.method == "NOTIFY" and len(find_restricted_role(forwarding)) > 0
 
 
 def _dials_number_elsewhere(forwarding: ForwardingState) -> bool:

@@ -14,10 +14,12 @@ class Actor(NamedTuple):
 
     aor: bytes = b""  # empty unless it is a user
     is_trusted: bool = False
+    is_carrier: bool = False  # or a voicemail server: it is believed, but controls no phone
 
 
 NOBODY: Final = Actor()
 TRUSTED: Final = Actor(is_trusted=True)
+CARRIER: Final = Actor(is_trusted=True, is_carrier=True)
 
 
 class Role(Enum):
@@ -27,7 +29,8 @@ class Role(Enum):
     OTHER_TENANT = "Another tenant"
     SAME_TENANT = "The same tenant"
     OWNER = "The owner"
-    TRUSTED = "Trusted address"
+    CARRIER = "Carrier or voicemail server"
+    TRUSTED = "PBX or trusted address"
 
 
 class Action(Enum):
@@ -54,8 +57,8 @@ PERMISSIONS: Final = {
     Action.SUBSCRIBE: _TENANT_OR_TRUSTED,
     Action.MONITOR: _TENANT,
     Action.PICK_UP: _TENANT,
-    Action.PARK: _TENANT_OR_TRUSTED | {Role.UNAUTHENTICATED},  # a policy may make outside callers wait in a slot
-    Action.REPLACE: _TENANT_OR_TRUSTED,
+    Action.PARK: _TENANT_OR_TRUSTED | {Role.CARRIER, Role.UNAUTHENTICATED},  # outside callers may wait in a slot
+    Action.REPLACE: _TENANT_OR_TRUSTED | {Role.CARRIER},
     Action.HAND_OVER: frozenset({Role.OWNER}),
 }
 
@@ -69,6 +72,8 @@ def is_permitted(domains: Domains, actor: Actor, action: Action, owner: bytes) -
 
 
 def _find_role(domains: Domains, actor: Actor, owner: bytes) -> Role:
+    if actor.is_carrier:
+        return Role.CARRIER
     if not actor.aor:
         return Role.TRUSTED if actor.is_trusted else Role.UNAUTHENTICATED
     if not are_in_same_tenant(domains, actor.aor, owner):

@@ -10,8 +10,10 @@ from proxy.sip.uri cimport parse_uri
 
 @cython.locals(features=FeatureRegistry)
 cpdef bint may_save(ProxyRequest request) except -1
-@cython.locals(forwarding=ForwardingState, features=FeatureRegistry)
-cpdef bint may_relay(ProxyRequest request, list targets) except -1
+@cython.locals(forwarding=ForwardingState, features=FeatureRegistry, is_for_phones=bint)
+cpdef bint may_relay(ProxyRequest request, list targets, object gateways) except -1
+@cython.locals(target=Target)
+cpdef bint are_phones(list targets) except -1
 @cython.locals(trusted=GatewayAndTrustedAddresses, source=Address)
 cpdef bint is_trusted_sender(ForwardingState forwarding) except -1
 cdef bint _poses_as_user(ProxyRequest request) except -1

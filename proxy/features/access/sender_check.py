@@ -9,21 +9,20 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import PolicyRestarted
 from proxy.features.access.commands import list_event_packages
+from proxy.features.access.transit import deny_if_transit
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
+from proxy.gateways.gateway import GatewaySet
 from proxy.registrar.lookup import Target
 from proxy.sip.uri import parse_uri
 
 _SERVICE_NAME: Final = re.compile(rb"[A-Za-z][A-Za-z._-]*")
-
-
-class DefaultChecks:
-    """The feature of a worker whose policy has `on_request` handlers, and so gets the server's default checks."""
 
 
 def may_save(request: ProxyRequest) -> bool:
@@ -38,10 +37,11 @@ def may_save(request: ProxyRequest) -> bool:
     return features.get(DefaultChecks) is None or _require_authentication(request)
 
 
-def may_relay(request: ProxyRequest, targets: list[Target] | None) -> bool:
-    """Return True if a request may go to `targets`. None stands for gateways, or for the sender's own choice.
+def may_relay(request: ProxyRequest, targets: list[Target] | None, gateways: str | GatewaySet | None) -> bool:
+    """Return True if a request may go to `targets` or `gateways`. With neither, it follows its Route or Request-URI.
 
-    An unauthenticated caller may reach only phones and named services, and must not claim to be a local user.
+    An unauthenticated caller may reach only phones and named services, and must not claim to be a local user. A carrier
+    must not reach a carrier.
 
     Raises:
         PolicyRestarted: The sender must authenticate first.
@@ -49,10 +49,11 @@ def may_relay(request: ProxyRequest, targets: list[Target] | None) -> bool:
     forwarding, features = request.forwarding, request.worker.features
     if len(forwarding.authenticated_caller) > 0 or request.in_dialog or features.get(Authentication) is None:
         return True
-    if request.forwarded_by is not None or request.is_transfer_invite or features.get(DefaultChecks) is None:
+    if request.forwarded_by is not None or features.get(DefaultChecks) is None:
         return True
-    if is_trusted_sender(forwarding):
-        return True
+    if request.is_transfer_invite or is_trusted_sender(forwarding):
+        is_for_phones = targets is not None and are_phones(targets)
+        return is_for_phones or not deny_if_transit(request, targets if gateways is None else gateways)
     if targets is not None and not _poses_as_user(request) and _are_open_to_anyone(forwarding, targets):
         return True
     return _require_authentication(request)
@@ -62,11 +63,19 @@ def is_trusted_sender(forwarding: ForwardingState) -> bool:
     """Return True if a request comes from a gateway, a trusted address, or a node that has already checked it."""
     trusted: GatewayAndTrustedAddresses = forwarding.worker.features[GatewayAndTrustedAddresses]
     source = forwarding.source
-    if trusted.is_trusted_source(source) or source.host in trusted.cluster_hosts:
+    if trusted.has_trusted_source(forwarding) or source.host in trusted.cluster_hosts:
         return True
     return forwarding.message.via_count > 1 and (source.host, source.port) in (
         forwarding.worker.server_identity.local_host_ports
     )
+
+
+def are_phones(targets: list[Target]) -> bool:
+    """Return True if all targets are registered contacts."""
+    for target in targets:  # noqa: SIM110 - no closures in cdef
+        if len(target.aor) == 0:
+            return False
+    return True
 
 
 def _poses_as_user(request: ProxyRequest) -> bool:

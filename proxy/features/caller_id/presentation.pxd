@@ -7,7 +7,6 @@ from proxy.features.access.sender_check cimport is_trusted_sender
 from proxy.features.caller_id.claims cimport remove_unverified_claims
 from proxy.features.caller_id.screening cimport find_verified_uri, is_acceptable_name
 from proxy.sip.headers cimport NameAddr
-from proxy.sip.message cimport Message
 
 cdef int FROM, P_ASSERTED_IDENTITY
 
@@ -17,5 +16,3 @@ cpdef protect_caller_id(ProxyRequest request, list targets, bint is_for_gateways
 cdef bint _has_asserted_identity(ForwardingState forwarding) except -1
 @cython.locals(forwarding=ForwardingState, received=NameAddr, sender=NameAddr, name=bytes)
 cdef _remove_other_number_from_name(ProxyRequest request)
-@cython.locals(message=Message, index=int)
-cdef _remove_revealing_headers(ForwardingState forwarding, list targets, bint is_default_target)

@@ -6,17 +6,16 @@ parties (RFC 3323 §5). Whatever the policy has set itself stays.
 
 from __future__ import annotations
 
-from typing import Final
-
 from proxy.constants import SIP_PORT
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
 from proxy.core.next_hop.locate import address_if_ip_literal
-from proxy.core.privacy import PRIVATE_HEADERS, is_anonymous_uri, is_trusted_address
+from proxy.core.privacy import is_anonymous_uri, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.targets import target_for_request_uri
 from proxy.core.withheld import is_withheld, is_withheld_address
-from proxy.dialog.feature_state.topology_hiding import FLAG_KEEP_CONTACT_USER, TopologyHidingState
-from proxy.features.access.sender_check import DefaultChecks, is_trusted_sender
+from proxy.dialog.feature_state.topology_hiding import FLAG_B2BUA, FLAG_KEEP_CONTACT_USER, TopologyHidingState
+from proxy.features.access.sender_check import are_phones, is_trusted_sender
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.caller_numbers import number_in
 from proxy.features.caller_id.claims import remove_unverified_claims
@@ -27,15 +26,13 @@ from proxy.features.caller_id.screening import (
     request_identity_privacy,
 )
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
-from proxy.features.topology_hiding.dialog_references import list_reference_headers
+from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
+from proxy.features.topology_hiding.withheld import contains_any, list_revealing_headers, list_revealing_texts
 from proxy.registrar.lookup import Target
-from proxy.sip.header_ids import CONTACT, FROM, ORGANIZATION, P_ASSERTED_IDENTITY, SUBJECT, USER_AGENT
+from proxy.sip.header_ids import CONTACT, FROM, P_ASSERTED_IDENTITY, VIA
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
-
-_FREE_TEXT_HEADERS: Final = (0, ORGANIZATION, SUBJECT, USER_AGENT)  # 0 stands for all that the parser does not know
-_NUMBER_END_DIGITS: Final = 6  # the country and area codes may be spelt in another way
 
 
 def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_for_gateways: bool) -> None:
@@ -56,7 +53,7 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
         _remove_other_number_from_name(request)
         if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
             _assert_identity(forwarding, find_verified_uri(request))
-    elif has_auth and request.forwarded_by is not None and (is_for_gateways or not _are_phones(targets)):
+    elif has_auth and request.forwarded_by is not None and (targets is None or not are_phones(targets)):
         _screen_forwarded_call(request)
     if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
         untrusted = [] if is_for_gateways else _list_untrusted(forwarding, targets)
@@ -64,7 +61,7 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
             _withhold(forwarding, is_asserted, len(untrusted) > 0)
         if untrusted:
             _remove_revealing_headers(forwarding, untrusted, targets is None)
-            _hide_topology(forwarding, untrusted, is_asserted)
+            _hide_topology(forwarding, is_asserted)
 
 
 def _has_asserted_identity(forwarding: ForwardingState) -> bool:
@@ -106,10 +103,6 @@ def _remove_other_number_from_name(request: ProxyRequest) -> None:
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, b"", None))
 
 
-def _are_phones(targets: list[Target] | None) -> bool:
-    return targets is not None and all(len(target.aor) > 0 for target in targets)
-
-
 def _screen_forwarded_call(request: ProxyRequest) -> None:
     """Keep a user from presenting any number by forwarding or transferring an unauthenticated call to a carrier."""
     forwarding = request.forwarding
@@ -144,12 +137,7 @@ def _withhold(forwarding: ForwardingState, is_asserted: bool, is_for_untrusted: 
 
 def _remove_revealing_headers(forwarding: ForwardingState, targets: list[Target], is_default_target: bool) -> None:
     """Keep the identity headers, and any other header that has the caller's number, from `targets`."""
-    message, numbers, names = forwarding.message, _list_caller_numbers(forwarding), list(PRIVATE_HEADERS)
-    references = list_reference_headers(message)  # they name calls that the callee knows
-    for index in range(message.header_count):
-        is_free_text = message.header_id[index] in _FREE_TEXT_HEADERS and index not in references
-        if is_free_text and _contains_any(message.value(index), numbers):
-            names.append(message.data[message.name_start[index] : message.value_start[index]].rstrip(b": \t\r\n"))
+    names = list_revealing_headers(forwarding.message, _list_caller_texts(forwarding))
     for name in names if is_default_target else ():
         forwarding.header_changes().remove(name)
     flows = [*targets]
@@ -159,27 +147,24 @@ def _remove_revealing_headers(forwarding: ForwardingState, targets: list[Target]
             flows.append(target.fallback_outbound_flow)
 
 
-def _hide_topology(forwarding: ForwardingState, targets: list[Target], is_asserted: bool) -> None:
-    """Hide Contact and Via, and a Call-ID that has the caller's number, unless a trusted sender has done so."""
+def _hide_topology(forwarding: ForwardingState, is_asserted: bool) -> None:
+    """Hide Contact, Via, the SDP's names, and a Call-ID or tag with the number, unless a trusted sender has done so."""
     message, hiding = forwarding.message, forwarding.topology_hiding_state or TopologyHidingState()
-    is_local = all(target.remote_binding is None for target in targets)  # another site's Route signs the Call-ID
-    masks_call_id = is_local and _contains_any(message.call_id, _list_caller_numbers(forwarding))
-    users = {number_in(message.header(header)).lower() for header in (FROM, CONTACT)}
-    if is_asserted and not masks_call_id and users <= {b"", b"anonymous"}:
-        return
-    prefix = hiding.call_id_prefix or (MASKED_CALL_ID_PREFIX if masks_call_id else b"")
+    texts, flags = _list_caller_texts(forwarding), hiding.flags.replace(FLAG_KEEP_CONTACT_USER, b"")
+    prefix = hiding.call_id_prefix
+    if contains_any(message.from_tag, texts):  # only B2BUA mode replaces tags
+        flags, prefix = flags if hiding.is_b2bua else flags + FLAG_B2BUA, prefix or B2BUA_CALL_ID_PREFIX
+    elif contains_any(message.call_id, texts):
+        prefix = prefix or MASKED_CALL_ID_PREFIX
+    elif is_asserted and not contains_any(b"".join([*message.headers(VIA), message.body]), texts):
+        users = {number_in(message.header(header)).lower() for header in (FROM, CONTACT)}
+        if users <= {b"", b"anonymous"} and not contains_any(b"".join(message.headers(CONTACT)), texts):
+            return
     forwarding.adds_record_route = True
-    forwarding.topology_hiding_state = TopologyHidingState(hiding.flags.replace(FLAG_KEEP_CONTACT_USER, b""), prefix)
+    forwarding.topology_hiding_state = TopologyHidingState(flags, prefix)
 
 
-def _list_caller_numbers(forwarding: ForwardingState) -> list[bytes]:
-    """Return the texts by which a header would reveal the caller: the end of a number, or the user part of a URI."""
-    message = forwarding.message
-    users = {number_in(message.header(header)) for header in (FROM, CONTACT, P_ASSERTED_IDENTITY)}
-    users.add(forwarding.authenticated_caller.rpartition(b"@")[0])
-    ends = [user[-_NUMBER_END_DIGITS:] for user in users if len(user) >= _NUMBER_END_DIGITS]
-    return [b":%b@" % user for user in users if user] + [end for end in ends if end.isdigit()]
-
-
-def _contains_any(text: bytes, parts: list[bytes]) -> bool:
-    return any(part in text for part in parts)
+def _list_caller_texts(forwarding: ForwardingState) -> list[bytes]:
+    """Return the texts by which a message would reveal the caller."""
+    users = [number_in(forwarding.message.header(header)) for header in (FROM, CONTACT, P_ASSERTED_IDENTITY)]
+    return list_revealing_texts([*users, forwarding.authenticated_caller.rpartition(b"@")[0]])

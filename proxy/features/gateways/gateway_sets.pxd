@@ -21,10 +21,11 @@ cdef class FailoverTimeouts:
 cdef class Gateways(Feature):
     cdef public dict sets, timeouts_by_set_name, active_call_estimates
     cdef public GatewayTable state_table
-    cdef public object random_float_function, dynamic_router, configured_host_names
+    cdef public object random_float_function, dynamic_router, configured_host_names, roles
     cdef public GatewayAuthChallengeTracker digest_retry_affinity
     cdef public GatewaysBySourceAddress index_by_source_address
     cdef dict _by_name, _subsets_by_lb_resource
+    cpdef bint is_recorder(self, Address address) except -1
     cpdef object on_in_dialog_request(self, ForwardingState forwarding_state, object policy)
     @cython.locals(gateway_set=GatewaySet)
     cpdef GatewaySet get_gateway_set(self, str name)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
 from proxy.constants import TRANSPORT_SPECS
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature, PolicyHandler
@@ -21,6 +22,7 @@ from proxy.features.gateways.related_calls import note_hold_state
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.gateways.roles import RECORDER, GatewayRoles
 from proxy.gateways.routes import DynamicRouter, Routes
 from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.sources import GatewaysBySourceAddress
@@ -81,6 +83,7 @@ class Gateways(Feature):
         self.index_by_source_address = GatewaysBySourceAddress(
             member for group in sets.values() for member in group.members
         )
+        self.roles = GatewayRoles(sets, {})
         self.digest_retry_affinity = GatewayAuthChallengeTracker()
         uris = {member.uri for group in sets.values() for member in group.members}
         # as configured, before any DNS lookup
@@ -91,11 +94,33 @@ class Gateways(Feature):
     def attach_hooks(self, feature_registry: FeatureRegistry) -> None:
         """Subscribe to the routing hooks, and tell toll fraud protection which gateways exist."""
         Feature.attach_hooks(self, feature_registry)
+        checks = feature_registry.get(DefaultChecks)
+        self.roles.assign(None if checks is None else checks.recorder_sets)
         feature_registry[GatewayAndTrustedAddresses].set_gateways(self)
 
     def is_in_trust_domain(self, address: Address) -> bool:
-        """Return True if the address belongs to a gateway."""
-        return self.index_by_source_address.find_gateway(address, b"") is not None
+        """Return True if the address belongs to a gateway other than a recorder."""
+        return self.index_by_source_address.find_gateway(address, b"") is not None and not self.is_recorder(address)
+
+    def is_recorder(self, address: Address) -> bool:
+        """Return True if all gateways at a host are recorders, whose requests count as those of any other host."""
+        return self.roles.has_recorders and self.roles.find_role(self._list_gateways_at(address)) == RECORDER
+
+    def find_role(self, address: Address, socket: bytes) -> str:
+        """Return the role of the gateway that sends from an address to the listener `socket`; "" if there is none."""
+        gateway = self.index_by_source_address.find_gateway(address, socket)
+        return self.roles.find_role(self._list_gateways_at(address) if gateway is None else [gateway])
+
+    def list_gateways_named(self, hosts: Collection[bytes]) -> list[Gateway]:
+        """Return the gateways whose URI has one of these canonical hosts."""
+        if self.configured_host_names.isdisjoint(hosts):
+            return []
+        return [gateway for gateway in self._by_name.values() if canonical_uri_host(gateway.uri) in hosts]
+
+    def _list_gateways_at(self, address: Address) -> list[Gateway]:
+        """Return the gateways that have an address's host, or else a name in its TLS certificate."""
+        at_host = self.index_by_source_address.gateways_at_host(address.host)
+        return [*at_host] or self.list_gateways_named(address.tls_server_name.split(b","))
 
     def find_trunk(self, address: Address, socket: bytes) -> Trunk | None:
         """Return the trunk of the gateway with this address or with a name in its certificate, or None."""
@@ -117,8 +142,9 @@ class Gateways(Feature):
         """Send an in-dialog request again with credentials if a gateway has challenged it."""
         return bool(fork.is_in_dialog) and retry_with_trunk_auth(self, request, fork, now)
 
-    def configure_failover_timeouts(self, gateway_sets: Mapping[str, Any]) -> None:
-        """Load each gateway set's failover timeouts from the configuration."""
+    def configure_sets(self, gateway_sets: Mapping[str, Any]) -> None:
+        """Load each gateway set's role and failover timeouts from the configuration, before this is installed."""
+        self.roles = GatewayRoles(self.sets, gateway_sets)
         for set_name, item in gateway_sets.items():
             timeouts = FailoverTimeouts(item.silence, item.ringing_within, item.next_after_183)
             self.timeouts_by_set_name[set_name] = timeouts
@@ -205,10 +231,10 @@ class Gateways(Feature):
 
 def find_source_gateway(request: ProxyRequest) -> Gateway | None:
     """Return the gateway that sent a request, or None if it did not come from a gateway. The result
-    is also None after a local user's call forwarding has been applied to the request.
+    is also None for a recorder, and after a local user's call forwarding has been applied to the request.
     """
     gateways = request.worker.features.get(Gateways)
-    if gateways is None or request.forwarded_by is not None:
+    if gateways is None or request.forwarded_by is not None or gateways.is_recorder(request.source):
         return None
     listener: Address = request.worker.server_identity.listeners[request.listener]
     return gateways.index_by_source_address.find_gateway(request.source, listener.hostport)

@@ -26,6 +26,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature, PolicyHandler
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.request import ServerRequest
+from proxy.core.signing.home_route import sign_home_route
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.legs.remote_phones import RemotePhone
@@ -217,12 +218,7 @@ class RegistrarNodeRouter(Feature):
         return _HOME_NODE_ROUTE_PARAM + signature + b">" in routes
 
     def _route_signature(self, message: CallIdentity, home_address: bytes) -> bytes:
-        """Return the signature for the Route that sends a request to a phone's home node.
-
-        The signature has no timestamp. A retransmission therefore gets the same Route, and so the
-        same Via branch (rule R4 in ARCHITECTURE.md).
-        """
-        return self.signer.sign_record_route(message.call_id, message.from_tag, b"home:" + home_address)
+        return sign_home_route(self.signer, message.call_id, message.from_tag, home_address)
 
 
 def filter_reachable_bindings(worker: WorkerContext, bindings: list[Target]) -> list[Target]:
@@ -293,8 +289,8 @@ def _prepare_direct_attempt(message: CallIdentity, phone: Target) -> bool:
 
 
 def record_route_untracked(request: ProxyRequest) -> None:
-    """Stay in the path of a peer's call, which that peer tracks."""
-    if request.message.has(RECORD_ROUTE):
+    """Stay in the path of a peer's call, which that peer tracks. With topology hiding, only its Via shows that."""
+    if request.message.has(RECORD_ROUTE) or request.message.via.param(b"th"):
         request.record_route()
         request.forwarding.dialog_id = PLACEHOLDER_DIALOG_ID
 

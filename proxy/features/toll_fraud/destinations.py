@@ -280,11 +280,10 @@ def _is_address_allowed_for_dialog(forwarding_state: ForwardingState, target: Ta
             return not forwarding_state.is_invite or not _reinvite_dials_new_number(dialog, target.uri)
     if method not in _CHARGEABLE_METHODS:
         return True
-    if (
-        forwarding_state.get_remaining_routes()
-        and normalize_host_of_address(address)
-        in forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
-    ):
+    peers = forwarding_state.worker.features[GatewayAndTrustedAddresses].cluster_hosts
+    # A peer that hides the topology of its call is in the Request-URI instead of the Route.
+    is_routed_on = forwarding_state.get_remaining_routes() or forwarding_state.dialog_id == PLACEHOLDER_DIALOG_ID
+    if is_routed_on and normalize_host_of_address(address) in peers:
         return True  # that node checks the next hop
     if is_dialog_record_missing(forwarding_state):
         return method != "REFER" and not _dials_number_not_signed_in_route(forwarding_state, target.uri, address)

@@ -78,7 +78,7 @@ class TollFraudGuard(Feature):
             return sip_status_for_denied_target(target)
         if forwarding_state.is_invite and forwarding_state.adds_record_route and forwarding_state.dialog is None:
             to_protected = protected.contains(identity, address)
-            from_trusted = protected.is_trusted_source(forwarding_state.source)
+            from_trusted = protected.has_trusted_source(forwarding_state)
             forwarding_state.extra_route_params = b""
             if to_protected or from_trusted:
                 forwarding_state.extra_route_params = build_route_params_for_trusted_parties(

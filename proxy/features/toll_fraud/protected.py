@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from proxy.core.forwarding import ForwardingState
 from proxy.core.local_names import ServerIdentity
 from proxy.core.registry import FeatureRegistry
 from proxy.errors import BadMessage
@@ -55,6 +56,7 @@ class GatewayAndTrustedAddresses:
         """
         self.gateways = gateways
         self._gateway_sources: GatewaysBySourceAddress | None = gateways and gateways.index_by_source_address
+        self._has_recorders = gateways is not None and gateways.roles.has_recorders
 
     def set_cluster_hosts(self, hosts: Iterable[bytes]) -> None:
         """Replace the hosts of the other cluster nodes and of the virtual IPs."""
@@ -82,13 +84,20 @@ class GatewayAndTrustedAddresses:
         row = self.address_groups.find_matching_entry(ANY_GROUP, host.decode("ascii", "replace"))
         return -1 if row is None else row.group
 
+    def has_trusted_source(self, forwarding: ForwardingState) -> bool:
+        """Return `is_trusted_source` for the source of a request, which stores the result."""
+        if not forwarding.is_source_checked:
+            forwarding.is_source_trusted = self.is_trusted_source(forwarding.source)
+            forwarding.is_source_checked = True
+        return forwarding.is_source_trusted
+
     def is_trusted_source(self, source: Address) -> bool:
-        """Return True if a request from `source` comes from a gateway or a trusted address.
+        """Return True if a request from `source` comes from a trusted address, or a gateway other than a recorder.
 
         A gateway that is configured by name is also recognised by its verified TLS certificate.
         """
         gateways = self.gateways
-        if gateways is not None:
+        if gateways is not None and not (self._has_recorders and gateways.is_recorder(source)):
             if source.host in gateways.index_by_source_address.hosts and not is_browser(source):
                 return True
             if source.tls_server_name and not gateways.configured_host_names.isdisjoint(

@@ -35,7 +35,7 @@ def _is_known_sender(request: ProxyRequest) -> bool:
         return True
     identity, source = request.worker.server_identity, request.source
     trusted = request.worker.features[GatewayAndTrustedAddresses]
-    if trusted.is_trusted_source(source) or source.host in trusted.cluster_hosts:
+    if trusted.has_trusted_source(request.forwarding) or source.host in trusted.cluster_hosts:
         return True
     return any(listener.host == source.host for listener in identity.listeners)
 

@@ -31,3 +31,4 @@ cdef class TopologyHiding(TopologyHidingHooks):
         self, ForwardingState forwarding_state, bytes datagram
     )
     cpdef on_stateless_response(self, Message response)
+    cdef bytes _conceal_sender(self, bytes datagram, Message received, Dialog dialog)

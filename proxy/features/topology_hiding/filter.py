@@ -5,6 +5,7 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import TopologyHidingHooks
+from proxy.core.signing.home_route import sign_home_route_again
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.features.topology_hiding.b2bua_tags import decrypt_dialog_ids_in_header
@@ -20,6 +21,7 @@ from proxy.features.topology_hiding.responses import (
     store_contact_from_stateless_2xx,
 )
 from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
+from proxy.features.topology_hiding.withheld import ANONYMOUS_HOST, conceal_anonymous_sender
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 
@@ -75,20 +77,32 @@ class TopologyHiding(TopologyHidingHooks):
         """Build the outgoing request for a branch with the topology hidden, so that it shows only
         this server's Via and Contact.
         """
-        return build_request_with_topology_hidden(forwarding_state, target, via_branch, listener, max_breadth)
+        datagram = build_request_with_topology_hidden(forwarding_state, target, via_branch, listener, max_breadth)
+        if target.remote_binding is not None:
+            datagram = sign_home_route_again(self.worker.branch_and_route_signer, forwarding_state.message, datagram)
+        return self._conceal_sender(datagram, forwarding_state.message, forwarding_state.dialog)
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Apply topology hiding to a response that is being forwarded, so that it reveals neither
         the responder's Contact nor its Record-Route.
         """
         token = self._last_via_token if response is self._last_restored_response else None
-        return hide_topology_in_response(self.worker, response, datagram, dialog, token)
+        hidden = hide_topology_in_response(self.worker, response, datagram, dialog, token)
+        return datagram if hidden is datagram else self._conceal_sender(hidden, response, dialog)
 
     def hide_topology_in_generated_response(self, forwarding_state: ForwardingState, datagram: bytes) -> bytes:
         """Apply topology hiding to a response that this server generates, so that it has the
         Call-ID and tags that its recipient uses.
         """
-        return hide_topology_in_local_response(forwarding_state, datagram)
+        hidden = hide_topology_in_local_response(forwarding_state, datagram)
+        if forwarding_state.topology_hiding_state is None or forwarding_state.is_sent_by_caller:
+            return hidden
+        return self._conceal_sender(hidden, None, forwarding_state.dialog)
+
+    def _conceal_sender(self, datagram: bytes, received: Message | None, dialog: Dialog | None) -> bytes:
+        if ANONYMOUS_HOST not in datagram:
+            return datagram
+        return conceal_anonymous_sender(self.worker, datagram, received, dialog)
 
     def on_stateless_response(self, response: Message) -> None:
         """Update the dialog from a 2xx to a re-INVITE or UPDATE that is forwarded statelessly.

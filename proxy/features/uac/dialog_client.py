@@ -11,6 +11,7 @@ from proxy.core.next_hop.leg_route import LegRoute, route_to_party
 from proxy.core.next_hop.moved_phones import find_moved_party, redirect_transaction
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.feature_state.bridge import CallPartyReference
+from proxy.dialog.feature_state.topology_hiding import read_hiding_state
 from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.legs.local_requests import (
     NO_CONTENT,
@@ -29,6 +30,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
     unmask_tags_in_response,
 )
 from proxy.features.topology_hiding.external_headers import rewrite_message
+from proxy.features.topology_hiding.withheld import ANONYMOUS_HOST, conceal_anonymous_sender
 from proxy.features.uac.credentials import create_digest_client, report_challenge
 from proxy.features.uac.hooks import CallObservers
 from proxy.limits.bounds import MAX_CSEQ
@@ -89,6 +91,8 @@ class _RoutedRequest:
         content, route = self.content if method == self.method else NO_CONTENT, self.route
         host = local_hostport if route.our_name else b""
         datagram = build_in_dialog_request(self.recipient, method, self.cseq, route.destination, via, content, host)
+        if content.body and ANONYMOUS_HOST in datagram and read_hiding_state(self.recipient) is not None:
+            datagram = conceal_anonymous_sender(route.worker, datagram, None, None)
         return rewrite_tag_and_cseq_for_recipient(route.worker.branch_and_route_signer, self.recipient, datagram)
 
     def may_go_to(self, address: Address) -> bool:

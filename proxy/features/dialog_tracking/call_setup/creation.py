@@ -139,7 +139,7 @@ class DialogCreator:
         message, source = forwarding_state.message, forwarding_state.source
         listener: Address = self.worker.server_identity.listeners[forwarding_state.listener]
         nat_address = caller_nat_address(message, source)
-        if source.tls_server_name and self.trusted_addresses.is_trusted_source(source):
+        if source.tls_server_name and self.trusted_addresses.has_trusted_source(forwarding_state):
             flags |= FLAG_CALLER_TLS_VERIFIED
         account = forwarding_state.authenticated_caller
         if account:
@@ -147,7 +147,7 @@ class DialogCreator:
             account = (
                 EMPTY_BYTES if flags & FLAG_CALLER_AUTHENTICATED else encode_pairs([(CALLER_ACCOUNT_FIELD, account)])
             )
-        elif self.trusted_addresses.is_trusted_source(source):
+        elif self.trusted_addresses.has_trusted_source(forwarding_state):
             flags |= FLAG_CALLER_IS_GATEWAY
         socket, origin = listener.hostport_with_uri_params, source.hostport_with_uri_params
         dialog = self.dialog_tracker.create(

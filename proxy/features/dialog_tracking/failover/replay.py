@@ -17,7 +17,7 @@ from functools import partial
 from itertools import groupby
 from typing import Final
 
-from proxy.core.branch import Branch, group_by_q
+from proxy.core.branch import Branch, find_responder_address, group_by_q
 from proxy.core.branch_states import CALLING, PROCEEDING
 from proxy.core.cseq import increase_cseq
 from proxy.core.default_target import find_default_target
@@ -294,7 +294,7 @@ def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBra
     if stored_branch.failure_response:
         response = branch.response = parse(stored_branch.failure_response)
         branch.response_header_edits = edits_to_remove_asserted_identity(
-            fork.worker, response, fork.server_transaction.address
+            fork.worker, response, find_responder_address(branch), fork.server_transaction.address
         )
         branch.forwarded_response = build_forwarded_response(response, branch.response_header_edits)
 
