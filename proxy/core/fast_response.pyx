@@ -62,6 +62,7 @@ cdef int CSEQ = header_ids.CSEQ
 cdef int FROM = header_ids.FROM
 cdef int MAX_FORWARDS = header_ids.MAX_FORWARDS
 cdef int PRIVACY = header_ids.PRIVACY
+cdef int P_ASSERTED_IDENTITY = header_ids.P_ASSERTED_IDENTITY
 cdef int REMOTE_PARTY_ID = header_ids.REMOTE_PARTY_ID
 cdef int TO = header_ids.TO
 cdef int VIA = header_ids.VIA
@@ -434,7 +435,7 @@ cdef bint headers_match_request(
             elif header_id == CONTENT_LENGTH:
                 length_start = size
                 length_end = i
-            elif header_id == PRIVACY or header_id == REMOTE_PARTY_ID or header_id == MAX_FORWARDS:
+            elif header_id in (PRIVACY, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID, MAX_FORWARDS):
                 return False
         if not ends_line(p, i):
             return False

@@ -109,7 +109,8 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     GATEWAY_SET: {
         NOTHING: "table members",
-        _sibling("members", "table"): "order probe silence ringing_within next_after_183 keep_uri reinvite_checks",
+        _sibling("members", "table"): """role order probe silence ringing_within next_after_183 keep_uri
+            reinvite_checks""",
     },
     GATEWAY: {
         NOTHING: """uri each_address enabled weight priority calls per_second user sources listener our_name username

@@ -235,7 +235,7 @@ def test_all_missing_packages_are_named():
         (
             '[gateways.carrier]\nuri = "sip:192.0.2.1"',
             "2: unknown setting [gateways] carrier.uri: valid names are "
-            "order, probe, silence, ringing_within, next_after_183, keep_uri, reinvite_checks, table, members",
+            "role, order, probe, silence, ringing_within, next_after_183, keep_uri, reinvite_checks, table, members",
         ),
         (
             '[gateways.c.members.north]\nuri = "sip:192.0.2.1"\nwait = 3',
