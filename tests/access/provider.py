@@ -72,7 +72,7 @@ class Provider:
         self, directory: Path, policy: str, layout: str = "udp", is_tracked: bool = True, settings: str = ""
     ) -> None:
         self._settings = settings
-        self.layout, self._directory, self._is_tracked = layout, directory, is_tracked
+        self.layout, self._directory, self.is_tracked = layout, directory, is_tracked
         self.theirs = OURS if layout == "one tenant" else THEIRS
         self.kits = {SERVER: self._create_node(SERVER, policy)}
         self.kit = self.kits[SERVER]
@@ -108,7 +108,7 @@ class Provider:
             name: {"members": {name: {"uri": f"sip:{at}"}}, "keep_uri": name == "pbx"} for name, at in hosts.items()
         }
         users = [f"{user}@{OURS}" for user in (ANN, BOB, CAY)] + [f"{user}@{self.theirs}" for user in (EVE, FAY)]
-        is_tracked = self._is_tracked or not has_auth
+        is_tracked = self.is_tracked or not has_auth
         kit = PolicyKit(
             directory / "policy.py",
             settings=directory / "sipherd.toml",

@@ -51,8 +51,9 @@ def find_breaches(provider: Provider, attempts=ATTEMPTS, identities=IDENTITIES, 
     Unless `has_all_pairs` is True, an unusual way of addressing is tried under the own address and one other identity.
     """
     rotation = cycle(identities)
+    roles = [role for role in Role if role is not Role.CARRIER or provider.is_tracked]  # which has the gateways
     for action, attempt_by_name in attempts.items():
-        for role in [role for role in Role if role not in TABLE[action]]:
+        for role in [role for role in roles if role not in TABLE[action]]:
             for name, attempt in attempt_by_name.items():
                 is_exhaustive = has_all_pairs or action not in COMMANDS or name.endswith(" by AoR")
                 for identity in identities if is_exhaustive else dict.fromkeys(["own address", next(rotation)]):
