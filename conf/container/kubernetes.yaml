@@ -31,7 +31,6 @@ data:
     key_file = "/etc/sipherd-keys/cluster.key"
     shared_key = true
     tags = { vip = { address = "192.0.2.100" } }
-    seed = true
     provisioned = true
     [metrics]
     listen = "env:NODE_IP:9090"

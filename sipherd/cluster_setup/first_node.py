@@ -140,7 +140,6 @@ def _list_cluster_settings(
     yield "cluster", "key_file", f'"{_KEY_FILE}"'
     yield "cluster", "shared_key", "true"
     yield "cluster", "tags", f'{{ vip = {{ address = "{virtual_ip}" }} }}'
-    yield "cluster", "seed", "true"
     if has_local_databases(config):
         yield "cluster", "provisioned", "true"
 

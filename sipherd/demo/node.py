@@ -60,7 +60,6 @@ http = "env:DEMO_HOST:18888"
 peers = {{ 1 = "tcp://{network}.1:15555", 2 = "tcp://{network}.2:15555" }}
 key_file = "../cluster.key"
 shared_key = true
-seed = true
 seed_fallback_interval = 1
 tags = {{ vip = "backup" }}
 """

@@ -187,9 +187,9 @@ class ClusterMembershipSettings(SettingsSection):
     enabled`.
     """
 
-    seed: StrictBool = False
-    """A seed node considers itself synchronised if no peer has offered more data after
-    `seed_fallback_interval`. Make one node of a cluster a seed, or both nodes of a pair.
+    seed: StrictBool = True
+    """Go on with this node's own data if no peer has offered any after `seed_fallback_interval`. False: wait until
+    a peer is synchronised.
     """
 
     tags: Annotated[

@@ -98,7 +98,6 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
     repair_seconds = 40
     max_clock_lead_seconds = 7
     enable_rerouting = false
-    seed = true
     tags = { vip = "backup" }
     """
     config = load_config_text(tmp_path, PAIR.replace("id = 1", "id = 7") + textwrap.dedent(text))
