@@ -372,6 +372,7 @@ INVOICE_COLUMN_TYPES: Final[dict[str, Any]] = {
     "withheld": SmallInteger(),
     "called_user": String(255),
     "forwards": Text(),
+    "billed_to": String(255),
 }
 
 

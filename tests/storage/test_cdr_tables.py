@@ -53,6 +53,7 @@ def test_table_object_is_reused_until_a_column_changes(engine: Engine) -> None:
 def test_invoice_fields_reach_new_and_upgraded_tables_and_old_ones_keep_working(url: str, engine: Engine) -> None:
     forwards = [{"user": "bob@example.com", "target": "+4915", "reason": "busy"}]
     invoice = {"dialled": "+4915", "caller_id": "+4930", "withheld": True, "called_user": "bob@example.com"}
+    invoice["billed_to"] = "ann@example.com"
     plain = {"did": "1.1.1", "call_id": "c", "caller_tag": "a", "callee_tag": "b", "code": 200, "variables": {}}
     plain |= {"start": 1.7e9, "answer": 1.7e9, "end": 1.7e9 + 5, "duration": 5}
     inserter, names = CdrInserter(), [*invoice, "forwards"]
@@ -63,7 +64,10 @@ def test_invoice_fields_reach_new_and_upgraded_tables_and_old_ones_keep_working(
             inserter.insert(connection, [plain | invoice | {"forwards": forwards}, plain], DuplicateCheck.NONE)
             return list(map(tuple, connection.execute(text(f"SELECT {columns} FROM acc ORDER BY id"))))
 
-    expected = [("+4915", "+4930", 1, "bob@example.com", orjson.dumps(forwards).decode()), (None,) * 5]
+    expected = [
+        ("+4915", "+4930", 1, "bob@example.com", "ann@example.com", orjson.dumps(forwards).decode()),
+        (None,) * 6,
+    ]
     assert insert_and_read(", ".join(names)) == expected
     with engine.begin() as connection:
         for name in names:
