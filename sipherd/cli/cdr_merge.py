@@ -54,15 +54,20 @@ class CdrMerger:
         self._problem_count = 0  # in the current file
         self.has_read_all_cdrs = True  # False if a CDR may have been skipped
 
-    def merge(self, files: list[str]) -> Iterator[bytes]:
-        """Yield one line per call, ordered by the time at which the calls ended."""
-        calls = 0
-        for _, line in self._sort(chain.from_iterable(map(self._read_rows, files))):
+    def merge(self, files: list[str], from_ms: int = 0, to_ms: int | None = None) -> Iterator[bytes]:
+        """Yield one line per call that ended at `from_ms` or later and before `to_ms`, in the order of the ends."""
+        calls = other_calls = 0
+        for ended, line in self._sort(chain.from_iterable(map(self._read_rows, files))):
             calls += 1
-            yield line
+            if (from_ms and round(ended * 1_000) < from_ms) or (to_ms is not None and round(ended * 1_000) >= to_ms):
+                other_calls += 1
+            else:
+                yield line
         superseded = self._superseded_count
         duplicates = self._input_cdr_count - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
+        if other_calls:
+            counts += f"; {other_calls} calls are outside the period"
         print(f"{self._input_cdr_count} CDRs read: {counts}.", file=self._diagnostics_stream)
 
     def merge_period(self, files: list[str], cdrs: Iterable[CdrFields], from_ms: int, to_ms: int) -> Iterator[bytes]:
@@ -124,12 +129,12 @@ class CdrMerger:
             print(f"{name}: further problems are not shown.", file=self._diagnostics_stream)
 
 
-def merge_files(files: list[str], encoding: str | None) -> int:
-    """Merge CDR files into one CDR per call, written to standard output.
+def merge_files(files: list[str], encoding: str | None, from_ms: int, to_ms: int | None) -> int:
+    """Merge CDR files into one CDR per call of a period, written to standard output.
 
     Return the exit status: 1 if some of the input could not be read, otherwise 0.
     """
     merger = CdrMerger(encoding, sys.stderr)
-    sys.stdout.buffer.writelines(merger.merge(files))
+    sys.stdout.buffer.writelines(merger.merge(files, from_ms, to_ms))
     sys.stdout.buffer.flush()
     return 0 if merger.has_read_all_cdrs else 1

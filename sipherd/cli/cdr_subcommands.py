@@ -52,15 +52,25 @@ def _load_config(config: Path) -> Config:
     return load_usable_config(config, NeededSecrets.NONE).config
 
 
-@register_subcommand(
-    "cdr export",
+PERIOD_ARGUMENTS: Final = (
     declare_argument("--month", type=parse_month_ms, metavar="YYYY-MM", help="this month, in local time"),
     declare_argument(
         "--from", dest="from_ms", type=parse_time_ms, metavar="TIME", help="the period's start, such as 2026-12-01"
     ),
-    declare_argument(
-        "--to", dest="to_ms", type=parse_time_ms, metavar="TIME", help="the first moment after it (default: now)"
-    ),
+    declare_argument("--to", dest="to_ms", type=parse_time_ms, metavar="TIME", help="the first moment after it"),
+)
+
+
+def select_period(month: tuple[int, int] | None, from_ms: int | None, to_ms: int | None) -> tuple[int, int | None]:
+    """Return the start and the end of the period that `PERIOD_ARGUMENTS` name. The end is None if it is open."""
+    if month is not None and (from_ms is not None or to_ms is not None):
+        raise SipherdError("Give either --month, or --from and --to.")
+    return month or (from_ms or 0, to_ms)
+
+
+@register_subcommand(
+    "cdr export",
+    *PERIOD_ARGUMENTS,
     declare_argument(
         "--wait", type=int, default=60, metavar="SECONDS", help="for CDRs that are on their way (default: %(default)s)"
     ),
@@ -73,11 +83,8 @@ def cdr_export(month: tuple[int, int] | None, from_ms: int | None, to_ms: int | 
     """
     from sipherd.cli.cdr_export import export_period
 
-    if month is not None:
-        if from_ms is not None or to_ms is not None:
-            raise SipherdError("Give either --month, or --from and --to.")
-        from_ms, to_ms = month
-    return export_period(_load_config(config), from_ms or 0, to_ms, wait)
+    period = select_period(month, from_ms, to_ms)
+    return export_period(_load_config(config), *period, wait)
 
 
 @register_subcommand("cdr status", JSON_ARGUMENT, CONFIG_ARGUMENT)

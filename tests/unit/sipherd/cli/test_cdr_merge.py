@@ -60,6 +60,16 @@ def test_better_cdr_supersedes_in_either_order(merge):
             assert merge(lines(first), lines(second))[1] == [pair[0]]
 
 
+def test_period_is_selected_by_the_end_of_each_calls_best_cdr(merge):
+    start = 1_796_083_200.0  # 2026-12-01T00:00Z
+    first, last, later = (cdr(n, end=start + delay) for n, delay in ((1, 0), (2, 86_399), (3, 86_400)))
+    superseded, earlier = cdr(4, end=start + 5, inferred=["end"]), cdr(4, end=start - 1)
+    options = ("--from", "2026-12-01T00:00Z", "--to", "2026-12-02T00:00Z")
+    status, cdrs, messages = merge(lines(first, superseded), lines(later, last, earlier), options=options)
+    assert (status, cdrs) == (0, [first, last])
+    assert messages[-1].endswith("2 calls are outside the period.")
+
+
 def test_each_call_appears_once_in_the_order_of_its_end(merge):
     anycast, retry = cdr(2, did="2.9.2", end=99.0), cdr(3, call_id="c1")
     status, cdrs, messages = merge(lines(retry, cdr(2), cdr(1)), b"", lines(cdr(1), anycast))
