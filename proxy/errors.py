@@ -67,6 +67,10 @@ class ShmUnavailable(ShmError):
     """A shared memory file cannot be opened or mapped now, although it is not corrupt."""
 
 
+class OtherLayout(ShmError):
+    """A shared memory file is intact, but another version of the program has written it in its own layout."""
+
+
 class TableFull(ShmError):
     """A table has no space for a new record; its existing records are unchanged."""
 

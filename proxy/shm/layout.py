@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from proxy.errors import ShmError
+from proxy.errors import OtherLayout, ShmError
 from proxy.shm.arena import Arena, hash64
 
 _FILE_MAGIC: Final = b"SIPHERD\x00"
@@ -230,14 +230,16 @@ def read_shared_file_header(arena: Arena, expected_file_kind: bytes, expected_re
     path = arena.path
     if arena.size < HEADER_BYTES or arena.copy(0, 8) != _FILE_MAGIC:
         raise ShmError(f"{path} is not a sipherd shared file")
+    is_intact = arena.u64(_HEADER_CHECKSUM_OFFSET) == arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, arena.u32(8))
     if arena.u32(8) != _HEADER_VERSION:
-        raise ShmError(f"{path} has layout version {arena.u32(8)}, this program needs {_HEADER_VERSION}")
-    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, _HEADER_VERSION):
+        error_class = OtherLayout if is_intact else ShmError
+        raise error_class(f"{path} has layout version {arena.u32(8)}, this program needs {_HEADER_VERSION}")
+    if not is_intact:
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
     if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != expected_file_kind:
         raise ShmError(f"{path} is not a {expected_file_kind.decode()} file")
     if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(expected_record_layout.encode(), _HEADER_VERSION):
-        raise ShmError(f"{path} was written by a program with another record layout")
+        raise OtherLayout(f"{path} was written by a program with another record layout")
     if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
         raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
     offsets = range(_SIZES_AND_OFFSETS_START, _SIZES_AND_OFFSETS_START + 8 * _SIZES_AND_OFFSETS_FIELD_COUNT, 8)

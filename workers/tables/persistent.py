@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from proxy.errors import ShmError, ShmUnavailable, TableFull
+from proxy.errors import OtherLayout, ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.layout import compute_table_layout
 from proxy.shm.table_copy import export_table, import_table
@@ -83,9 +83,7 @@ def open_and_resize_table(
     not fit.
     """
     path, log = context.directory / name, context.log
-    table = open_shared_file_or_quarantine(
-        path, partial(table_class.open_and_recover, boot_id=context.boot_id), log.error
-    )
+    table = open_shared_file_or_quarantine(path, partial(_open_table_file, table_class, context.boot_id), log.error)
     if table is None:
         return create_table_file(context, table_class, capacity, str(path))
     recovery = table.crash_recovery_result
@@ -101,6 +99,15 @@ def open_and_resize_table(
             reason = "the records are too large" if isinstance(error, TableFull) else str(error)
     log.warning("table not resized", reason=reason, file=path, have=table.count, want=capacity)
     return table
+
+
+def _open_table_file(table_class: type[TableType], boot_id: bytes, path: str) -> TableType:
+    """Open a table. An intact one of another version stops the start, because its records must not be dropped."""
+    try:
+        return table_class.open_and_recover(path, boot_id=boot_id)
+    except OtherLayout as error:
+        remedy = "start the version that wrote it, or move the file away to start without its records"
+        raise ShmUnavailable(f"{error}: {remedy}.") from None
 
 
 def _resize_table(context: TableSetupContext, table: TableType, capacity: int, path: Path) -> TableType:

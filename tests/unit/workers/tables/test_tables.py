@@ -22,7 +22,7 @@ from proxy.errors import ShmError, ShmUnavailable
 from proxy.limits.measures import SHM_COLUMNS_FOR_ALL_METRICS
 from proxy.registrar.binding import Binding, encode_bindings
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
-from proxy.shm import table_ids
+from proxy.shm import layout, table_ids
 from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.inbox import InterProcessQueue
 from proxy.shm.location_table import LocationTable
@@ -399,6 +399,16 @@ def test_corrupt_table_file_is_renamed(config, log, lines, tmp_path):
     assert "table file refused" in lines[-1]
     assert f'is not a sipherd shared file" kept_as={tmp_path}/location.table.bad-1' in lines[-1]
     tables.close(is_clean_shutdown=True)
+
+
+def test_intact_table_of_another_version_stops_the_start_and_is_kept(config, log, tmp_path, monkeypatch):
+    (location, *_), context = SHARED_FILE_SPECS, TableSetupContext(tmp_path, config, log, b"")
+    monkeypatch.setattr(layout, "TABLE_LAYOUT_DESCRIPTION", "of a later version")
+    location.startup_opener(context).close(is_clean_shutdown=True)
+    monkeypatch.undo()
+    with pytest.raises(ShmUnavailable, match="another record layout: start the version that wrote it"):
+        location.startup_opener(context)
+    assert [path.name for path in tmp_path.glob("location.table*")] == ["location.table"]
 
 
 def test_file_is_not_renamed_on_temporary_os_error(config, log, tmp_path):
