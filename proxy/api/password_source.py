@@ -83,7 +83,7 @@ class PasswordLookup(PolicyBackgroundTask):
 
     async def _run(self) -> None:
         query = self._subscriber_query
-        password = await self._password_source_handler(self, query.username, query.realm)
+        password = await self._password_source_handler(self, query.username, query.domain)
         self._pending_query.finish(PasswordLookupResult(QueryStatus.ANSWERED, build_subscriber_rows(query, password)))
 
     def on_policy_error(self, error: BaseException) -> None:

@@ -281,6 +281,7 @@ def every(seconds: float, *, tag: str = "") -> Callable[[TaskHandler], TaskHandl
 def password_source(handler: PasswordSource) -> PasswordSource:
     """Register `async def handler(server, username, realm)` in place of the `subscriber` table.
 
+    `realm` is the user's domain. If `[auth] realm` differs and that gives no user, the handler is called again with it.
     The handler returns the password, "0x" followed by an HA1, or None for an unknown user. It has
     two seconds. It raises LookupError or OSError if its source is down. Results are cached.
 

@@ -74,16 +74,20 @@ def test_digest_username_may_include_domain(kit):
     assert status(kit.advance(2)) == 200
 
 
-def test_find_password_receives_the_realm(tmp_path):
-    (script := tmp_path / "realm.py").write_text(POLICY.replace("PASSWORDS.get(name)", "realm"))
-    settings = tmp_path / "sipherd.toml"
-    # this setting applies only to the database table
-    auth = '[auth]\nrealm = "office"\ncalculate_ha1 = true\n'
-    settings.write_text(auth + '[metrics]\ncounters = ["asked"]\n')
-    kit = PolicyKit(script, settings=settings, domains=["example.com"])
+@pytest.mark.parametrize(
+    ("stored_in", "admitted"), [("example.com", ["example.com"]), ("office", ["example.com", "example.net"])]
+)
+def test_user_of_a_shared_realm_stays_in_its_domain(tmp_path, stored_in, admitted):
+    lookup = f"PASSWORDS.get(name) if realm == {stored_in!r} else None"
+    (script := tmp_path / "realm.py").write_text(POLICY.replace("PASSWORDS.get(name)", lookup))
+    settings, domains = tmp_path / "sipherd.toml", ["example.com", "example.net"]
+    # calculate_ha1 applies only to the database table
+    settings.write_text('[auth]\nrealm = "office"\ncalculate_ha1 = true\n[metrics]\ncounters = ["asked"]\n')
+    kit = PolicyKit(script, settings=settings, domains=domains)
     kit.web.answers["http://192.0.2.80/"] = (200, b"")
-    authenticate(kit, "alice", "office")
-    assert status(kit.advance(0.6)) == 200
+    for domain in domains:
+        sent = kit.request("INVITE", f"sip:1@{domain}", caller=f"sip:alice@{domain}", password="secret")
+        assert (200 in [each.message.status for each in sent + kit.advance(2)]) == (domain in admitted)
 
 
 def test_unknown_user_is_challenged_like_wrong_password(kit):
