@@ -20,6 +20,7 @@ from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.own_database import is_on_one_machine, leaves_replication_open
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
+from workers.system import keepalived
 
 # Every token and webhook secret that the manual of a released version shows.
 PUBLIC_EXAMPLE_TOKENS: Final = ("a-long-random-string", "replace-this-with-a-long-random-token")
@@ -34,6 +35,9 @@ def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     yield from _find_ignored_policy(config)
     yield from _find_ambiguous_sharing_tag(config)
     yield from _find_unreplicated_users(config)
+    if config.cluster.virtual_ips and keepalived.uses_virtual_mac(keepalived.CONFIG_FILE):
+        risk = "a node that is cut off would draw the working node's traffic"
+        yield ("cluster", "tags"), f"with use_vmac in {keepalived.CONFIG_FILE}, {risk}: remove it"
     for message in config.streams.websocket_origin_errors:
         yield ("streams", "origins"), message.removesuffix(".")
     for set_name, gateway_set in config.gateways.items():

@@ -43,14 +43,29 @@ def list_unmanaged_addresses(addresses: Iterable[str], config_file: Path = CONFI
     The result is empty unless that file is readable, tracks sipherd's health, and is complete in itself. It is also
     empty if the file assigns no address, as where a script moves a cloud's floating IP.
     """
-    try:
-        text = _COMMENT.sub("", config_file.read_text(errors="replace"))
-    except OSError:
-        return []
-    if str(TRACK_FILE) not in text or "virtual_ipaddress" not in text or _INDIRECTION.search(text):
+    text = _read_own_config(config_file)
+    if "virtual_ipaddress" not in text or _INDIRECTION.search(text):
         return []
     configured = set()
     for word in _ADDRESS_LIKE.findall(text):
         with suppress(ValueError):
             configured.add(ip_address(word))
     return [each for each in addresses if ip_address(each) not in configured]
+
+
+def uses_virtual_mac(config_file: Path = CONFIG_FILE) -> bool:
+    """Return True if the VRRP instance that tracks sipherd's health has `use_vmac`.
+
+    A node that is cut off tests its connection by taking the address, and would then get the working node's traffic.
+    """
+    instances = re.split(r"\bvrrp_instance\b", _read_own_config(config_file))[1:]
+    return any(re.search(r"\buse_vmac\b", each) and re.search(r"\btrack_file\b", each) for each in instances)
+
+
+def _read_own_config(config_file: Path) -> str:
+    """Return keepalived's configuration without comments; empty if it is unreadable or does not track sipherd."""
+    try:
+        text = _COMMENT.sub("", config_file.read_text(errors="replace"))
+    except OSError:
+        return ""
+    return text if str(TRACK_FILE) in text else ""

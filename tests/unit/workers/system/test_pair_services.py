@@ -6,7 +6,9 @@ from sipherd.backup.service_files import complete_service_files, find_service_fi
 from sipherd.cluster_setup.first_node import init_cluster
 from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.systemd_root import SystemdRoot
+from workers.settings.certain_mistakes import find_certain_mistakes
 from workers.settings.file import load_config
+from workers.system import keepalived
 from workers.system.keepalived import is_marked_as_failed, list_unmanaged_addresses
 from workers.system.pair_services import find_service_faults, find_shipped_file
 
@@ -87,3 +89,21 @@ def test_virtual_ip_that_keepalived_would_never_assign_is_reported(tmp_path, old
     assert list_unmanaged_addresses(["10.0.0.10"], file) == []
     file.write_text(find_shipped_file("keepalived.conf").read_text().replace(old, new))
     assert list_unmanaged_addresses(["10.0.0.10"], file) == ["10.0.0.10"] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_rejected"),
+    [
+        ("", "", False),
+        ("virtual_router_id", "use_vmac\n  virtual_router_id", True),
+        ("virtual_router_id", "# use_vmac\n  virtual_router_id", False),
+        ("vrrp_instance ", "vrrp_instance web {\n  use_vmac\n}\nvrrp_instance ", False),
+    ],
+)
+def test_virtual_mac_for_the_sip_address_is_rejected(tmp_path, monkeypatch, old, new, is_rejected):
+    monkeypatch.setattr(keepalived, "CONFIG_FILE", tmp_path / "keepalived.conf")
+    keepalived.CONFIG_FILE.write_text(find_shipped_file("keepalived.conf").read_text().replace(old, new))
+    cluster = '[cluster]\nbind = "tcp://127.0.0.1:5555"\ninsecure = true\ntags.vip.address = "10.0.0.10"\n'
+    (tmp_path / "sipherd.toml").write_text(f'[node]\nsecret = "{"s" * 32}"\n{SETTINGS}{cluster}')
+    mistakes = [text for _, text in find_certain_mistakes(load_config(tmp_path / "sipherd.toml"))]
+    assert ["use_vmac" in text for text in mistakes] == [True] * is_rejected
