@@ -85,6 +85,8 @@ port the embedded script to the policy | missing calls
     jsdt_exec
 relay to the gateway with this registration: see docs/gateways.md | missing calls
     uac_reg_request_to
+sipherd counts calls by itself: see sipherd ctl dlg_list | remark comfort
+    dlgs_init dlgs_update dlgs_tags_add dlgs_tags_rm (...)
 request.count("name") | count comfort
     update_stat ([A-Za-z][\w.-]*, \+?\d+)
 use [gateways] with dr_rules | missing calls

@@ -296,6 +296,8 @@ a SIP message over TCP without Content-Length gets 400, and its connection close
     tcp_accept_no_cl
 sipherd's NAT keepalives are OPTIONS for every contact that gets them | nothing
     nathelper.sipping_bflag
+it concerns only the call statistics of dlgs; see sipherd ctl dlg_list | nothing
+    dlgs.*
 it limits how long pike remembers an idle address, not how long it blocks one | nothing
     pike.remove_latency
 wherever calls get a CDR, failed and cancelled calls get one too | nothing
@@ -384,7 +386,7 @@ only BLF is supported: see request.accept_subscription() | missing calls
 _MODULES_INERT_ON_LOAD: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_flatstore db_http db_mongodb db_mysql db_postgres db_redis db_sqlite
-db_text debugger dialog dialplan dispatcher diversion domain drouting enum event_route event_routing
+db_text debugger dialog dialplan dispatcher diversion dlgs domain drouting enum event_route event_routing
 exec fraud_detection geoip geoip2 gflags group htable http_async_client http_client ipops jansson
 janssonrpcc json jwt keepalive kemix kex lcr load_balancer mangler math mathops maxfwd mid_registrar
 mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path pdt permissions phonenum pike
