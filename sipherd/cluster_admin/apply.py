@@ -371,7 +371,7 @@ class ApplyRun:
     def _restore(self, cause: str) -> str:
         """Return all changed nodes to their former state, and say how far that has worked. `cause` is the failure."""
         lines = []
-        is_restored = True
+        is_restored, has_failed_to_start = True, any(node.may_be_stopped for node in self._nodes)
         # The node that has failed comes first, because it must serve again before another one leaves the service.
         for node in sorted(self._nodes, key=lambda node: (node.state.is_active, node is self._own), reverse=True):
             try:
@@ -384,6 +384,8 @@ class ApplyRun:
                 is_restored = False
         if stopped := [node for node in self._nodes if node.may_be_stopped]:
             return "\n".join([*lines, *map(_describe_stopped_node, stopped), "Then run the command again"])
+        if is_restored and has_failed_to_start and (notes := [*filter(None, map(self._set_edit_aside, self._nodes))]):
+            return "\n".join([*lines, *notes, "Correct the cause, copy the edit back, and run the command again"])
         if not is_restored:
             lines.append("Not every node is restored")
         elif lines:
@@ -391,6 +393,20 @@ class ApplyRun:
         else:
             lines.append("Nothing has changed")
         return "\n".join(lines) + ". Correct the cause, and run the command again"
+
+    def _set_edit_aside(self, node: Node) -> str:
+        """Replace a node's unapplied edit, with which it might not start after a reboot. Return a line about that."""
+        previous = self._find_running_files(node)
+        if previous is None or previous == node.change.before:
+            return ""
+        edited = ", ".join(list_changed(previous, node.change.before))
+        back = Change(before=node.change.before, after=previous, log=node.state.log)
+        back.foreign_links, back.is_unfinished = node.state.foreign_links, node.state.is_unfinished
+        try:
+            response = self._step(node, "install", change=back, contents=self._fetch_for(node, [previous]))
+        except SipherdError as error:
+            return f"Node {node.number} still has its edit of {edited}, and may not start with it: {error}"
+        return " ".join([f"Node {node.number} has its edit of {edited} set aside.", *response.warnings])
 
     def _restore_files(self, node: Node) -> None:
         if node.may_have_installed:

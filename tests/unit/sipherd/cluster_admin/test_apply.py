@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -32,6 +34,12 @@ def make_edit(cluster, needs_restart):
     if needs_restart:
         node.edit("sipherd.toml", "capacity = 1000", "capacity = 2000")
     return change(node, 1)
+
+
+def copy_edit_back(node, message):
+    """Follow the advice of a command that has set an edit aside."""
+    for copy in Path(re.search(r"(\S+) has a copy of", message)[1]).iterdir():
+        node.write(copy.name, copy.read_text())
 
 
 def at_step(position, action):
@@ -87,7 +95,11 @@ def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, hol
             break
         except SipherdError as error:
             message = str(error)
-        assert "Nothing has changed" in message or "All nodes have their files as they were" in message
+        if "set aside" in message:
+            assert needs_restart
+            copy_edit_back(cluster.nodes[1], message)
+        else:
+            assert "Nothing has changed" in message or "All nodes have their files as they were" in message
         assert cluster.report.fields["version"] is None
         assert not any(node["files"] for node in cluster.report.fields["nodes"])
         assert all(node.running == old for node in cluster.nodes.values())
@@ -104,10 +116,10 @@ def test_node_that_cannot_start_with_the_edit_runs_the_previous_version(tmp_path
     cluster = SimulatedCluster(tmp_path, holder, size)
     old, new = cluster.nodes[1].read_files(), make_edit(cluster, True)
     cluster.nodes[failing].can_start = lambda: cluster.nodes[failing].read_files() == old
-    with pytest.raises(SipherdError, match=r"(?s)the port is in use.*All nodes have their files as they were"):
+    with pytest.raises(SipherdError, match=r"(?s)the port is in use.*copy the edit back") as raised:
         cluster.apply(restart=True)
-    assert all(node.is_running and node.running == old for node in cluster.nodes.values())
-    assert cluster.nodes[1].read_files() == new
+    assert all(node.is_running and node.running == node.read_files() == old for node in cluster.nodes.values())
+    copy_edit_back(cluster.nodes[1], str(raised.value))
     cluster.nodes[failing].can_start = lambda: True
     cluster.apply(restart=True)
     assert cluster.runs(new)
