@@ -113,7 +113,7 @@ def test_gateways_are_pinged_even_if_no_route_uses_them(tmp_path, head, table):
 def test_call_statistics_of_kamailio_6_do_not_reject_calls(tmp_path):
     head = 'loadmodule "kex.so"\nloadmodule "dlgs.so"\nmodparam("dlgs", "init_lifetime", 180)\n'
     conversion = convert(tmp_path, head, 'dlgs_update(); dlgs_init("$fu", "$tu", "srcip=$si");')
-    assert "not_converted" not in conversion.policy
+    assert "not_converted" not in conversion.output_text_by_file_name["routing.py"]
 
 
 def test_advertised_name_is_a_local_domain_in_opensips(tmp_path):

@@ -114,7 +114,7 @@ def test_intervals_are_converted_to_milliseconds(tmp_path):
 
 
 def test_clusters_with_different_contents(tmp_path):
-    second_toml = '[[cluster.further]]\nid = 2\nseed = true\ncontents = ["limits"]\n' + PEER
+    second_toml = '[[cluster.further]]\nid = 2\nseed = false\ncontents = ["limits"]\n' + PEER
     tags = 'tags = { vip = "backup" }\n'
     third = f'[[cluster.further]]\nid = 3\ncontents = ["tables", "profiles"]\n{PEER}'
     third += 'tags.b = "backup"\n[dialog]\nenabled = true'
@@ -128,7 +128,7 @@ def test_clusters_with_different_contents(tmp_path):
     assert settings.tags == ()
     assert settings.validate() == []
     seeds = [build_cluster_protocol_settings(config, cluster, (2,)).is_seed_node for cluster in config.cluster.clusters]
-    assert seeds == [False, True, False]
+    assert seeds == [True, False, True]
 
 
 @pytest.mark.parametrize(

@@ -103,7 +103,8 @@ def test_virtual_ip_that_keepalived_would_never_assign_is_reported(tmp_path, old
 def test_virtual_mac_for_the_sip_address_is_rejected(tmp_path, monkeypatch, old, new, is_rejected):
     monkeypatch.setattr(keepalived, "CONFIG_FILE", tmp_path / "keepalived.conf")
     keepalived.CONFIG_FILE.write_text(find_shipped_file("keepalived.conf").read_text().replace(old, new))
-    cluster = '[cluster]\nbind = "tcp://127.0.0.1:5555"\ninsecure = true\ntags.vip.address = "10.0.0.10"\n'
+    cluster = '[cluster]\npeers = { 1 = "tcp://127.0.0.1:5555", 2 = "tcp://127.0.0.2:5555" }\n'
+    cluster += 'insecure = true\ntags.vip.address = "10.0.0.10"\n'
     (tmp_path / "sipherd.toml").write_text(f'[node]\nsecret = "{"s" * 32}"\n{SETTINGS}{cluster}')
     mistakes = [text for _, text in find_certain_mistakes(load_config(tmp_path / "sipherd.toml"))]
     assert ["use_vmac" in text for text in mistakes] == [True] * is_rejected
