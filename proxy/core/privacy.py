@@ -123,6 +123,11 @@ def is_trusted_address(worker: WorkerContext, address: Address) -> bool:
     return any(feature.is_in_trust_domain(address) for feature in worker.features.hooks_for_is_in_trust_domain)
 
 
+def describe_offender(worker: WorkerContext, source: Address) -> dict[str, bytes]:
+    """Return the log field for the source of a rejected request. fail2ban must not ban a gateway or an edge proxy."""
+    return {"trusted_source" if is_trusted_address(worker, source) else "source": source.host}
+
+
 def edits_to_remove_asserted_identity(
     worker: WorkerContext, response: Message, responder: Address | None, caller: Address
 ) -> tuple[tuple[int, None], ...]:

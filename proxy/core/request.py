@@ -26,6 +26,7 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, InviteCrashRecovery, get_topology_hiding_hooks
 from proxy.core.loop_detection import has_looped
 from proxy.core.next_hop.route_names import resolve_routes_then_run_policy
+from proxy.core.privacy import describe_offender
 from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay_future import RelayFuture
 from proxy.core.reply import Reply, ReplyRewriter
@@ -782,8 +783,9 @@ class ServerRequest(PolicyRunner):
 
     def _log_forbidden(self, reason: bytes) -> None:
         """Log a warning for a request that was rejected with 403."""
+        offender = describe_offender(self.worker, self.source)
         self.worker.log.warning(
-            "request refused", source=self.source.host, reason=reason, method=self.method, user=self.message.from_uri
+            "request refused", **offender, reason=reason, method=self.method, user=self.message.from_uri
         )
 
     def reject(self, status: int, headers: bytes = b"") -> None:

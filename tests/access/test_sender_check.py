@@ -10,6 +10,7 @@ from tests.access.careless_policy import (
     BOBS_PHONE,
     CARRIER,
     OUTSIDER,
+    PASSWORD,
     STRANGER,
     TRUSTED,
     UNLISTED,
@@ -180,3 +181,14 @@ def test_permissions_apply_with_one_tenant(tmp_path, method, header, value):
     assert arrives(send_as_alice(kit, aor(BOB), {header: value}, method=method))
     control = make_kit(tmp_path, "request.relay(request.lookup())", "on_every_request")
     assert arrives(control.request(method, aor(BOB), source=STRANGER, **options))
+
+
+@pytest.mark.parametrize(
+    ("source", "field"), [(STRANGER, "source"), (CARRIER, "trusted_source"), (TRUSTED, "trusted_source")]
+)
+def test_log_gives_fail2ban_no_gateway_to_ban(tmp_path, source, field):
+    kit = make_kit(tmp_path, 'if await request.authorize():\n  request.reply(403, "Relay Forbidden")')
+    for password in ("guess", PASSWORD):
+        send_as_alice(kit, aor(ABROAD), password=password, source=source)
+    first_fields = {event: next(iter(fields)) for _, event, fields in kit.world.log.events if event.endswith("refused")}
+    assert first_fields == {"login refused": field, "request refused": field}

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from proxy.core.hooks import Feature
-from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
+from proxy.core.privacy import claimed_caller_uri, describe_offender, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import (
@@ -439,7 +439,7 @@ class Authentication(Feature):
                 bans.count_wrong_password(request.source.host.decode())
             request.worker.log.warning(
                 "login refused",
-                source=request.source.host,
+                **describe_offender(request.worker, request.source),
                 user=credentials.username,
                 realm=credentials.realm,
                 reason="wrong password" if cached_result.lookup_status == RESULT_FOUND else "no such user",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.constants import SIP_PORT
-from proxy.core.privacy import is_trusted_address
+from proxy.core.privacy import describe_offender, is_trusted_address
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
@@ -68,9 +68,8 @@ class PasswordThrottle:
         )
         if wait_s == 0 or _is_registered_phone(request, user):
             return False
-        request.worker.log.warning(
-            "login refused", source=request.source.host, user=user.name, realm=user.realm, reason="throttled"
-        )
+        offender = describe_offender(request.worker, request.source)
+        request.worker.log.warning("login refused", **offender, user=user.name, realm=user.realm, reason="throttled")
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, TOO_MANY_WRONG_PASSWORDS
         # A 401 would tell a phone that its password is wrong, and many then stop trying.
         request.send_response(503, b"Too Many Wrong Passwords", b"Retry-After: %d\r\n" % wait_s, b"")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.core.branch import Branch
-from proxy.core.privacy import claimed_caller_uri, is_trusted_address
+from proxy.core.privacy import claimed_caller_uri, describe_offender, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.gateways.gateway import Gateway
@@ -76,7 +76,9 @@ def _report_wrong_password(request: ProxyRequest, gateway: Gateway, credentials:
     if (bans := worker.features[PolicyServices].bans) is not None:
         bans.count_wrong_password(source.decode())
     realm, reason = credentials.get(b"realm", b""), f"rejected by {gateway.name}"
-    worker.log.warning("login refused", source=source, user=user, realm=realm, reason=reason)
+    worker.log.warning(
+        "login refused", **describe_offender(worker, request.source), user=user, realm=realm, reason=reason
+    )
 
 
 def _is_registered_at_source(request: ProxyRequest) -> bool:
