@@ -61,7 +61,7 @@ from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
-from proxy.features.recording.operations import DEFAULT_MAX_GAP_S, RecordingOptions, record_to
+from proxy.features.recording.operations import RecordingOptions, find_default_max_gap, record_to
 from proxy.features.redirect.call_forwarding import start_forward
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
@@ -769,7 +769,7 @@ class Request(RequestEditor):
             request.record_to("recorders", headers={"X-Customer": "acme"})
         """
         if max_gap is None:
-            max_gap = DEFAULT_MAX_GAP_S if required else 0
+            max_gap = find_default_max_gap(self._request.worker, recorders) if required else 0
         options = RecordingOptions(recorders, profile, network, str(caller), str(callee), max_gap)
         return record_to(self._request, options, headers or {}, required)
 

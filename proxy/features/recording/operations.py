@@ -41,7 +41,8 @@ from proxy.sip.headers import parse_name_addr, unquote
 
 CONFIRMATION_TIMEOUT_S: Final = 2.0
 CONFIRMATION_POLL_S: Final = 0.1
-DEFAULT_MAX_GAP_S: Final = 10  # of a required recording; a silent recorder is replaced well within that
+_DEFAULT_MAX_GAP_S: Final = 10  # of a required recording
+_TAKEOVER_MARGIN_S: Final = 6  # after the response timeout, for the next recorder
 _MAX_GAP_RANGE_S: Final = (2, 3_600)
 _PROFILES: Final = ("", "rtp", "srtp")
 _MAX_NAME_BYTES: Final = 128
@@ -322,3 +323,10 @@ async def set_paused(request: ProxyRequest, call: Dialog, wants_pause: bool) -> 
             return True
         await request.pause(CONFIRMATION_POLL_S)
     return pause.is_confirmed()
+
+
+def find_default_max_gap(worker: WorkerContext, recorders: str) -> float:
+    """Return the `max_gap` of a required recording, which leaves the set's next recorder time to take over."""
+    gateways = worker.features.get(Gateways)
+    timeout_s = 0.0 if gateways is None else gateways.get_timeouts(recorders).response_timeout
+    return max(_DEFAULT_MAX_GAP_S, timeout_s + _TAKEOVER_MARGIN_S)

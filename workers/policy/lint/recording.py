@@ -6,7 +6,6 @@ import ast
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from proxy.features.recording.operations import DEFAULT_MAX_GAP_S
 from workers.settings.sections import Config
 
 _TAKEOVER_S: Final = 2  # for the next recorder, after the set's `silence`
@@ -33,7 +32,7 @@ def find_recording_warnings(calls: Iterable[ast.Call], config: Config) -> Iterat
         )
     for arguments in recordings:
         name = arguments.get("recorders")
-        max_gap = arguments.get("max_gap", DEFAULT_MAX_GAP_S if arguments.get("required") else 0)
+        max_gap = arguments.get("max_gap", 0)
         if name in config.gateways and isinstance(max_gap, int | float):
             needed_s = config.gateways[name].silence + _TAKEOVER_S
             if 0 < max_gap <= needed_s:

@@ -71,6 +71,14 @@ def test_required_call_survives_a_pause_and_a_change_of_the_recorder(office):
     assert "ended_call" not in office.finish(calls[0])[0]
 
 
+@pytest.mark.parametrize("office", [{"silence": 12}], indirect=True)
+def test_required_call_waits_for_the_successor_of_a_recorder_that_may_be_slow(office):
+    office.record_options, office.expected_warnings = {"required": True}, FAILURE_WARNINGS
+    calls = office.connect()
+    office.wait(2), office.recorders[0].lose_power(), office.wait(20)
+    office.assert_recorded(*calls, by=1)
+
+
 def test_emergency_call_is_neither_rejected_nor_ended(office):
     office.record_options, office.expected_warnings = {"required": True, "max_gap": 2}, FAILURE_WARNINGS
     disable_recorders(office)

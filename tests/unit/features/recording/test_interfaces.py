@@ -117,7 +117,7 @@ def test_check_warns_of_missing_anchoring(tmp_path):
         ("required=True", "", "", ""),
         ("max_gap=0", "", "", ""),
         ("max_gap=2", "", "", "max_gap=2"),
-        ("required=True", "[media]", "[gateways.recorders]\nsilence = 20\n[media]", "max_gap=10"),
+        ("max_gap=10", "[media]", "[gateways.recorders]\nsilence = 20\n[media]", "max_gap=10"),
         ("max_gap=0", "[dialog]", "[dialog]\ndelete_delay = 0", "delete_delay"),
         ("required=True", 'rtpengine = ["127.0.0.1:2223"]', "", "are rejected"),
     ],
