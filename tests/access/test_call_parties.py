@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -244,3 +245,14 @@ def test_callee_remains_a_user_when_its_binding_has_gone(one_tenant):
 def test_forwarding_user_lends_the_caller_no_intercom(one_tenant, name, kept):
     assert getattr(one_tenant, name).dial(f"sip:forwarded@{OURS}", "Answer-Mode: Auto").status == 200
     assert received(one_tenant.bob, "INVITE", "Answer-Mode") == kept
+
+
+@pytest.mark.parametrize("layout", ["udp", "shared NAT", "tls"])
+def test_tracked_call_continues_with_routes_that_an_earlier_secret_has_signed(tmp_path, layout):
+    provider = Provider(tmp_path, OPEN_POLICY, layout)
+    call = provider.ann.dial(provider.bob.aor)
+    answered = provider.bob.calls[-1]
+    for leg in (call, answered):
+        leg.route_set, routes = [re.sub(r"\b[0-9a-f]{16}\b", "0" * 16, each) for each in leg.route_set], leg.route_set
+        assert leg.route_set != routes
+    assert (call.send("INVITE"), answered.send("INVITE"), answered.send("BYE")) == (200, 200, 200)

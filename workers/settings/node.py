@@ -63,7 +63,7 @@ class NodeSettings(SettingsSection):
     ] = None
     """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
     cluster, for example from `openssl rand -hex 32`. If omitted, the first start generates one in
-    `runtime_dir`. After a change, in-dialog requests of established calls are rejected.
+    `runtime_dir`. A change can break established calls; see docs/trouble.md#replacing-a-leaked-node-secret.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 

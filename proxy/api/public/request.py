@@ -754,7 +754,8 @@ class Request(RequestEditor):
             required: Reject a new call with 503 if no recorder or relay is available, unless it is an emergency call.
                 Call `anchor_media()` first.
             max_gap: End the call, unless it is an emergency call, once it has been unrecorded for this many seconds
-                in a row: 2 to 3,600, or 0 for never. The default is 10 with `required`, and otherwise 0.
+                in a row: 2 to 3,600, or 0 for never. The default is 0, or with `required` the set's `silence` plus 6,
+                but at least 10.
 
         Returns:
             False if the call has been rejected, is not tracked, or no media relay is configured. For an in-dialog
