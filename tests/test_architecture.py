@@ -572,6 +572,19 @@ def test_only_the_dialog_package_touches_the_encoded_dialog_record():
     assert [path for path in users if not path.is_relative_to(ROOT / "proxy/dialog")] == []
 
 
+def test_only_the_encoding_uses_offsets_in_the_dialog_record():
+    """The view turns them into attributes. The transitions run several times per call, and change many fields."""
+    allowed = ("proxy/dialog/encoding/", "proxy/dialog/view.", "proxy/dialog/transitions.")
+    layout = (ROOT / "proxy/dialog/encoding/layout.py").read_text()
+    offsets = {*re.findall(r"(?m)^(\w*OFFSET\w*|LEG_HEADER_BYTES):", layout)}
+    sources = [path for top in ("proxy", "workers", "sipherd") for path in (ROOT / top).rglob("*.py")]
+    texts = {path.relative_to(ROOT).as_posix(): path.read_text() for path in sources}
+    users = {
+        name: text for name, text in texts.items() if "proxy.dialog.encoding" in text and not name.startswith(allowed)
+    }
+    assert {(name, word) for name, text in users.items() for word in offsets & {*re.findall(r"\w+", text)}} == set()
+
+
 def test_no_module_imports_from_a_test_module():
     """Definitions that several test modules need belong in tests/support."""
     for path, imported in imports_from_tests():

@@ -37,7 +37,7 @@ USED_ELSEWHERE = {
         "caller_cseq_at_last_proxy_request", "callee_cseq_at_last_proxy_request",
         "previous_cseq_offset_to_caller", "previous_cseq_offset_to_callee",
         "address_changes", "unreachable_since", "caller_reason", "callee_reason", "end_requested",
-        "ping_support",
+        "ping_support", "media_node", "transfer_count",
     },
     "fields of the CDR type": {
         "invoice_numbers", "q850_cause", "siprec",

@@ -149,7 +149,7 @@ def gateway_cdr_fields(forwarding_state: ForwardingState, target: Target) -> Cdr
     They list the gateways that were tried, ending with that of `target`, and give the number that
     was sent to the gateway.
     """
-    fields = {}
+    fields: dict[bytes, bytes] = {}
     if forwarding_state.gateways_tried is not None and len(forwarding_state.gateways_tried) == 1:
         fields[GATEWAYS_TRIED_FIELD] = forwarding_state.gateways_tried[0][1]
     elif forwarding_state.gateways_tried is not None:

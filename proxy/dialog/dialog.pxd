@@ -5,18 +5,21 @@ from proxy.dialog.encoding.fields cimport (
     mutable_copy_with_optional_field,
     copy_dialog_with_profile_added, read_optional_field_value,
 )
-from proxy.dialog.encoding.header cimport count_profiles, read_state
+from proxy.dialog.encoding.header cimport (
+    count_profiles, read_answered_ms, read_created_ms, read_ended_ms, read_leg_answered_ms, read_leg_state,
+    read_state, read_version, write_end_code, write_profile_count,
+)
 from proxy.dialog.encoding.record cimport (
     read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, replace_dialog_field,
 )
-from proxy.dialog.store cimport DialogStore, dialog_record_version
+from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport (
     CalleeResponse, apply_bye_response_to_dialog, apply_1xx_to_dialog, apply_2xx_to_dialog, apply_ack_to_dialog,
     mark_leg_answered_without_2xx, copy_with_rewritten_uris, mark_dialog_ended, is_bye_successful,
     was_call_setup_timer_restarted_recently,
 )
 from proxy.dialog.view cimport DialogView, Party
-from proxy.shm.packed cimport immutable_copy, mutable_copy, get_u64, put_u16
+from proxy.shm.packed cimport immutable_copy, mutable_copy
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs
 
@@ -25,8 +28,6 @@ cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, E
 cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int END_STATUS_CODE_OFFSET, PROFILE_COUNT_OFFSET
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_STATE_OFFSET
 cdef int LEG_TAG_INDEX, PROFILES_INDEX
 cdef bytes EMPTY_BYTES
 cdef unsigned long long _NOT_YET_REPLICATED_SENTINEL, WRITE_FAILED_SENTINEL

@@ -24,19 +24,23 @@ from proxy.dialog.encoding.fields import (
     mutable_copy_with_optional_field,
     read_optional_field_value,
 )
-from proxy.dialog.encoding.header import count_profiles, read_state
+from proxy.dialog.encoding.header import (
+    count_profiles,
+    read_answered_ms,
+    read_created_ms,
+    read_ended_ms,
+    read_leg_answered_ms,
+    read_leg_state,
+    read_state,
+    read_version,
+    write_end_code,
+    write_profile_count,
+)
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
     BYE_PENDING_FLAGS,
-    CREATED_MS_OFFSET,
-    END_STATUS_CODE_OFFSET,
-    ENDED_MS_OFFSET,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
-    LEG_ANSWERED_MS_OFFSET,
-    LEG_STATE_OFFSET,
     LEG_TAG_INDEX,
-    PROFILE_COUNT_OFFSET,
     PROFILES_INDEX,
     WRITE_FAILED_SENTINEL,
 )
@@ -59,7 +63,7 @@ from proxy.dialog.legs.cseq_shift import note_received_cseq
 from proxy.dialog.legs.pending_byes import choose_end_ms, list_pending_byes, mark_byes_pending, mark_call_abandoned
 from proxy.dialog.legs.reachability import put_address_time_ms
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
-from proxy.dialog.store import DialogStore, dialog_record_version
+from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
     CalleeResponse,
     apply_1xx_to_dialog,
@@ -86,7 +90,7 @@ from proxy.shm.named_values import encode_pairs
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u64, immutable_copy, mutable_copy, put_u16
+    from proxy.shm.little_endian import immutable_copy, mutable_copy
 
 _NEXT_STATE_BY_STATE_AND_EVENT = transition_table_as_bytes()
 STATE_EARLY = int(DialogState.EARLY)
@@ -417,7 +421,7 @@ class Dialog(DialogView):
             mutable_record = with_answer_margin(mutable_record, store)
         if store.clock_step_ms():
             mutable_record = self._with_system_clock_adjustment(mutable_record)
-        payload = store.encode_with_new_version(mutable_record, dialog_record_version(self.encoded_record))
+        payload = store.encode_with_new_version(mutable_record, read_version(self.encoded_record))
         if self.keeps_owner:
             written = DialogView(self.key, payload)
             written.owner_node = self.owner_node
@@ -453,7 +457,7 @@ class Dialog(DialogView):
     def _may_have_missed_2xx(self) -> bool:
         """Return True if no 2xx is recorded for this leg, but a peer node may have seen one."""
         leg = self.callee_leg_offset
-        if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED_MS_OFFSET):
+        if leg < 0 or read_leg_answered_ms(self.encoded_record, leg):
             return False
         return self.store.rules.replicated or self.cas_token == _NOT_YET_REPLICATED_SENTINEL
 
@@ -465,7 +469,7 @@ class Dialog(DialogView):
         """
         if reason == END_REASON_FAILED:
             rejected_by = (self.staged_optional_fields or {}).get(REJECTED_BY_FIELD, EMPTY_BYTES)
-            ringing_ms = self.store.wall_ms - get_u64(self.encoded_record, CREATED_MS_OFFSET)
+            ringing_ms = self.store.wall_ms - read_created_ms(self.encoded_record)
             if (
                 not rejected_by
                 or rejected_by.startswith(REMOTE_REJECTION_SOURCES)
@@ -488,17 +492,10 @@ class Dialog(DialogView):
         already changed is kept.
         """
         old_record = self.encoded_record
-        for offset in (ANSWERED_MS_OFFSET, ENDED_MS_OFFSET):
-            if get_u64(mutable_record, offset) != get_u64(old_record, offset):
-                payload = immutable_copy(mutable_record)
-                field_name = (
-                    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD
-                    if offset == ENDED_MS_OFFSET
-                    else CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-                )
-                if read_optional_field_value(payload, field_name) == read_optional_field_value(old_record, field_name):
-                    step = encode_clock_step(self.store.clock_step_ms())
-                    mutable_record = mutable_copy(copy_with_optional_field(payload, field_name, step))
+        if read_answered_ms(mutable_record) != read_answered_ms(old_record):
+            mutable_record = _with_clock_step(self, mutable_record, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+        if read_ended_ms(mutable_record) != read_ended_ms(old_record):
+            mutable_record = _with_clock_step(self, mutable_record, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
         return mutable_record
 
     def _on_state_changed(self) -> None:
@@ -589,7 +586,7 @@ def _apply_answer(dialog: Dialog, callee: CalleeResponse) -> bytearray | None:
     record = dialog.encoded_record
     draft = apply_2xx_to_dialog(record, dialog.store, dialog.did, callee, dialog.cancelled)
     bye_tag = read_optional_field_value(record, STRAY_BYE_FIELD)
-    if draft is None or not bye_tag or bye_tag != callee.response.to_tag or get_u64(record, ANSWERED_MS_OFFSET):
+    if draft is None or not bye_tag or bye_tag != callee.response.to_tag or read_answered_ms(record):
         return draft
     dialog.replace_record(immutable_copy(draft))
     mark_call_abandoned(dialog, EndReason.UPSTREAM_BYE, dialog.store)
@@ -598,8 +595,8 @@ def _apply_answer(dialog: Dialog, callee: CalleeResponse) -> bytearray | None:
 
 def _apply_ack(dialog: Dialog, is_for_2xx: bool) -> bytearray | None:
     record, leg, store = dialog.encoded_record, dialog.callee_leg_offset, dialog.store
-    has_missed_2xx = is_for_2xx and not get_u64(record, leg + LEG_ANSWERED_MS_OFFSET)
-    if has_missed_2xx and record[leg + LEG_STATE_OFFSET] == STATE_EARLY:
+    has_missed_2xx = is_for_2xx and not read_leg_answered_ms(record, leg)
+    if has_missed_2xx and read_leg_state(record, leg) == STATE_EARLY:
         record = mark_leg_answered_without_2xx(record, store, leg, store.wall_ms, False)
     return apply_ack_to_dialog(record, store, leg, has_missed_2xx, dialog.cancelled)
 
@@ -633,7 +630,7 @@ def _apply_end(dialog: Dialog, event: int, reason: int, code: int, sends_byes: b
         dialog.flags |= dialog._inferred_end_flags(reason)
     draft = mutable_copy(dialog.encoded_record)
     if code:
-        put_u16(draft, END_STATUS_CODE_OFFSET, code)
+        write_end_code(draft, code)
     mark_dialog_ended(draft, store, reason, ended_ms, dialog.cancelled)
     return draft
 
@@ -660,7 +657,7 @@ def _extend_setup_deadline(dialog: Dialog) -> bool:
 
 def _apply_optional_field(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
     record = dialog.encoded_record
-    if dialog.staged_optional_fields and value and name == SETUP_STATE_FIELD and get_u64(record, ANSWERED_MS_OFFSET):
+    if dialog.staged_optional_fields and value and name == SETUP_STATE_FIELD and read_answered_ms(record):
         dialog.staged_optional_fields = None  # a branch that starts after the answer does not change the CDR
     return mutable_copy_with_optional_field(record, len(record), name, value)
 
@@ -672,8 +669,16 @@ def _add_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
     return None if is_in_dialog_profile(record, name, value) else copy_dialog_with_profile_added(record, name, value)
 
 
+def _with_clock_step(dialog: Dialog, draft: bytearray, step_field: bytes) -> bytearray:
+    """Return a changed record with the current clock step in this field, unless the change has assigned it."""
+    payload = immutable_copy(draft)
+    if read_optional_field_value(payload, step_field) != dialog.get_optional_field(step_field):
+        return draft
+    return mutable_copy(copy_with_optional_field(payload, step_field, encode_clock_step(dialog.store.clock_step_ms())))
+
+
 def _remove_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
     kept = [profile for profile in dialog.profiles() if profile != (name, value)]
     draft = bytearray(replace_dialog_field(dialog.encoded_record, PROFILES_INDEX, encode_pairs(kept)))
-    draft[PROFILE_COUNT_OFFSET] = len(kept)
+    write_profile_count(draft, len(kept))
     return None if draft == dialog.encoded_record else draft

@@ -1,7 +1,10 @@
 cimport cython
 
+from proxy.dialog.encoding.header cimport (
+    has_flag, read_creator_node, read_next_check_s, read_owner_node, read_state, read_steady_answer_ms,
+    read_timeout_s, read_version, write_version,
+)
 from proxy.versions.hlc cimport HybridClock
-from proxy.dialog.encoding.header cimport read_steady_answer_ms
 from proxy.dialog.encoding.record cimport (
     is_record_well_formed, read_dialog_string, packed_early_and_active_count,
 )
@@ -10,13 +13,8 @@ from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.shm.shared_cluster_state cimport SharedClusterState
 from proxy.shm.dialog_table cimport DialogTable
 from proxy.shm.process_table cimport Counters
-from proxy.shm.packed cimport (
-    zeroed_buffer, immutable_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
-)
+from proxy.shm.packed cimport zeroed_buffer, immutable_copy, put_u16, put_u32, put_u64
 
-cdef int NEXT_TIMER_CHECK_AT_S_OFFSET, FLAGS_OFFSET, DIALOG_ID_NODE_OFFSET, OWNER_NODE_OFFSET
-cdef int STATE_OFFSET
-cdef int TIMEOUT_AT_S_OFFSET, REPLICATION_VERSION_OFFSET
 cdef int SHARING_TAG_INDEX
 cdef int CLEANUP_PENDING_FLAGS, FLAG_END_REQUESTED, FLAG_CDR_WRITE_STARTED
 cdef int STATE_AWAITING_ACK, STATE_CONFIRMED, STATE_DELETED
@@ -73,4 +71,3 @@ cdef class DialogStore:
 
 @cython.locals(p="const unsigned char *", due_at="long long", is_answered=bint)
 cpdef bint is_dialog_abandoned(bytes encoded_dialog, long long now_s) except *
-cpdef unsigned long long dialog_record_version(bytes encoded_dialog) except? 0

@@ -10,19 +10,22 @@ from typing import Any
 import cython
 
 from proxy.dialog.billing.clock_steps import HEADER_OFFSET_OF_STEADY_CLOCK_BASE, MIN_CLOCK_STEP_MS
-from proxy.dialog.encoding.header import read_steady_answer_ms
+from proxy.dialog.encoding.header import (
+    has_flag,
+    read_creator_node,
+    read_next_check_s,
+    read_owner_node,
+    read_state,
+    read_steady_answer_ms,
+    read_timeout_s,
+    read_version,
+    write_version,
+)
 from proxy.dialog.encoding.layout import (
     CLEANUP_PENDING_FLAGS,
-    DIALOG_ID_NODE_OFFSET,
     FLAG_CDR_WRITE_STARTED,
     FLAG_END_REQUESTED,
-    FLAGS_OFFSET,
-    NEXT_TIMER_CHECK_AT_S_OFFSET,
-    OWNER_NODE_OFFSET,
-    REPLICATION_VERSION_OFFSET,
     SHARING_TAG_INDEX,
-    STATE_OFFSET,
-    TIMEOUT_AT_S_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_string
@@ -43,9 +46,6 @@ from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
     from proxy.shm.little_endian import (
-        get_u16,
-        get_u32,
-        get_u64,
         immutable_copy,
         put_u16,
         put_u32,
@@ -163,10 +163,10 @@ class DialogStore:
             return True
         tag = read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
         p = encoded_dialog
-        owner = get_u16(p, OWNER_NODE_OFFSET)
-        prefers_creator = self.rules.is_anycast_cluster and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
-        if prefers_creator and get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
-            owner = get_u16(p, DIALOG_ID_NODE_OFFSET)
+        owner = read_owner_node(p)
+        prefers_creator = self.rules.is_anycast_cluster and not has_flag(p, FLAG_CDR_WRITE_STARTED)
+        if prefers_creator and read_next_check_s(p) > self.wall - ANYCAST_TAKEOVER_DELAY_S:
+            owner = read_creator_node(p)
         if self.cluster.is_this_node_responsible_for_record(tag, owner):
             return True
         return is_dialog_abandoned(encoded_dialog, self.wall) and not self.cluster.has_sharing_tag(tag)
@@ -220,8 +220,7 @@ class DialogStore:
         older copies. This node is recorded as the last writer.
         """
         p = mutable_record
-        put_u16(p, OWNER_NODE_OFFSET, self.rules.node_id)
-        put_u64(p, REPLICATION_VERSION_OFFSET, self.version_clock.next_version(self.wall_ms, previous_version))
+        write_version(p, self.rules.node_id, self.version_clock.next_version(self.wall_ms, previous_version))
         return immutable_copy(mutable_record)
 
     def commit_record(self, key: bytes, cas_token: int, encoded_dialog: bytes) -> int:
@@ -236,8 +235,8 @@ class DialogStore:
                 key,
                 cas_token,
                 encoded_dialog,
-                get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET),
-                packed_early_and_active_count(p[STATE_OFFSET]),
+                read_next_check_s(p),
+                packed_early_and_active_count(read_state(p)),
             ):
                 return 0
         except ShmError as error:
@@ -257,9 +256,7 @@ class DialogStore:
             self.commit_record(
                 key,
                 cas_token,
-                self.encode_with_new_version(
-                    make_dialog_tombstone(encoded_dialog), dialog_record_version(encoded_dialog)
-                ),
+                self.encode_with_new_version(make_dialog_tombstone(encoded_dialog), read_version(encoded_dialog)),
             )
             > WRITE_FAILED_SENTINEL
         )
@@ -272,9 +269,9 @@ class DialogStore:
         another process may have changed the record in the meantime.
         """
         payload, cas_token = self.read_record(key)
-        if payload is None or payload[STATE_OFFSET] != STATE_DELETED:
+        if payload is None or read_state(payload) != STATE_DELETED:
             return False
-        if get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS or not self.is_owned_by_this_node(payload):
+        if has_flag(payload, CLEANUP_PENDING_FLAGS) or not self.is_owned_by_this_node(payload):
             return False
         self.remove_ended_dialog(key, cas_token, payload)
         return True
@@ -324,19 +321,14 @@ class DialogStore:
         self.counters.add(LOCK_TIMEOUTS if self.has_lock_timed_out else DIALOG_UPDATES_LOST, 1)
 
 
-def dialog_record_version(encoded_dialog: bytes) -> int:
-    """Return the replication version of an encoded dialog record, which increases with every change."""
-    return get_u64(encoded_dialog, REPLICATION_VERSION_OFFSET)
-
-
 def is_dialog_abandoned(encoded_dialog: bytes, now_s: int) -> bool:
     """Return True if a dialog should have been ended or removed at least ten minutes ago.
 
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = encoded_dialog
-    due_at = get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET)
-    is_answered = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_AWAITING_ACK
-    if is_answered and not get_u32(p, FLAGS_OFFSET) & FLAG_END_REQUESTED:
-        due_at = get_u32(p, TIMEOUT_AT_S_OFFSET)
+    due_at = read_next_check_s(p)
+    is_answered = read_state(p) == STATE_CONFIRMED or read_state(p) == STATE_AWAITING_ACK
+    if is_answered and not has_flag(p, FLAG_END_REQUESTED):
+        due_at = read_timeout_s(p)
     return 0 < due_at <= now_s - _OVERDUE_DIALOG_ABANDONED_AFTER_S

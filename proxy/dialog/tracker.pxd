@@ -1,22 +1,23 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog, make_dialog
+from proxy.dialog.encoding.header cimport (
+    has_flag, read_answered_ms, read_branch_hash, read_created_ms, read_ended_ms, read_invite_cseq, read_state,
+    read_version,
+)
 from proxy.dialog.encoding.record cimport (
     new_dialog_record, read_dialog_id, format_dialog_id, is_record_well_formed, dialog_key,
 )
 from proxy.dialog.legs.route_set cimport extract_route_set_to_caller, remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
-from proxy.dialog.store cimport DialogStore, dialog_record_version
+from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport extract_sdp_to_store
 from proxy.shm.hash_functions cimport fnv1a, mix64
 from proxy.shm.opensips_hash cimport cluster_wide_dialog_id
-from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int ANSWERED_MS_OFFSET, INVITE_BRANCH_HASH_OFFSET, CREATED_MS_OFFSET, FLAGS_OFFSET
-cdef int INVITE_CSEQ_OFFSET
-cdef int STATE_OFFSET, STATE_CONFIRMED
+cdef int STATE_CONFIRMED
 cdef int STATE_DELETED
 cdef int _MAX_URI_BYTES, MAX_RECORD_WRITE_ATTEMPTS
 cdef unsigned int FLAG_STORE_CALLER_SDP, FLAG_CDR_WRITE_STARTED, FLAG_CDR_WRITTEN, _U32_MASK, _SHARED_ID_PERIOD_S

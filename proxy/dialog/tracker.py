@@ -17,27 +17,30 @@ import cython
 
 from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
+from proxy.dialog.encoding.header import (
+    has_flag,
+    read_answered_ms,
+    read_branch_hash,
+    read_created_ms,
+    read_ended_ms,
+    read_invite_cseq,
+    read_state,
+    read_version,
+)
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
     BYE_PENDING_FLAGS,
-    CREATED_MS_OFFSET,
-    DIALOG_ID_OFFSET,
-    ENDED_MS_OFFSET,
     FLAG_CANCELLED,
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_INVITE_REROUTED,
     FLAG_STORE_CALLER_SDP,
-    FLAGS_OFFSET,
-    INVITE_BRANCH_HASH_OFFSET,
-    INVITE_CSEQ_OFFSET,
-    STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
 from proxy.dialog.encoding.record import (
     dialog_key,
+    format_binary_dialog_id,
     format_dialog_id,
     is_record_well_formed,
     new_dialog_record,
@@ -52,7 +55,7 @@ from proxy.dialog.replication.deferred_messages import (
 )
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.states import DialogEvent, DialogState
-from proxy.dialog.store import DialogStore, dialog_record_version
+from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import extract_sdp_to_store
 from proxy.dialog.view import Party
 from proxy.errors import PolicyAborted
@@ -64,7 +67,6 @@ from proxy.shm.opensips_hash import cluster_wide_dialog_id
 from proxy.sip.message import Message
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64
     from proxy.sip.grammar import slice_bytes
 
 PLACEHOLDER_DIALOG_ID = b"0"  # in the Record-Route of a pass that does not track the call; it matches no dialog
@@ -119,16 +121,16 @@ class DialogTracker:
                 ):
                     raise PolicyAborted
                 if _is_retransmitted_invite(payload, invite.cseq, branch):
-                    if payload[STATE_OFFSET] != STATE_DELETED:
+                    if read_state(payload) != STATE_DELETED:
                         existing = make_dialog(store, key, payload, cas_token)
                         existing.reload_count = 1
                         return existing
                     did, flags = read_dialog_id(payload), flags | FLAG_INVITE_REROUTED
-                elif payload[STATE_OFFSET] != STATE_DELETED:
+                elif read_state(payload) != STATE_DELETED:
                     is_rekeyed, cas_token = True, 0  # a live call must never be overwritten
-                elif get_u32(payload, FLAGS_OFFSET) & FLAG_CDR_WRITTEN:
+                elif has_flag(payload, FLAG_CDR_WRITTEN):
                     pass  # a tombstone can be overwritten
-                elif get_u32(payload, FLAGS_OFFSET) & BYE_PENDING_FLAGS:
+                elif has_flag(payload, BYE_PENDING_FLAGS):
                     is_rekeyed, cas_token = True, 0  # the response to our BYE must find the call under its key
                 elif self._move_ended_dialog_to_new_key(key, payload, cas_token):
                     cas_token = 0
@@ -222,9 +224,9 @@ class DialogTracker:
         if dialog_id and (payload is None or format_dialog_id(payload) != dialog_id):
             key = key + b"\0" + dialog_id
             payload, cas_token = self.store.read_record(key)
-        if payload is None or get_u32(payload, INVITE_CSEQ_OFFSET) != message.cseq:
+        if payload is None or read_invite_cseq(payload) != message.cseq:
             return None
-        if not dialog_id and get_u32(payload, INVITE_BRANCH_HASH_OFFSET) != self._branch_hash(branch, EMPTY_BYTES):
+        if not dialog_id and read_branch_hash(payload) != self._branch_hash(branch, EMPTY_BYTES):
             return None
         return make_dialog(self.store, key, payload, cas_token)
 
@@ -291,7 +293,7 @@ class DialogTracker:
         search.
         """
         for _, payload, _ in self.store.table.records_in_hash_bucket(key_hash):
-            if read_dialog_id(payload) == dialog_id and payload[STATE_OFFSET] != STATE_DELETED:
+            if read_dialog_id(payload) == dialog_id and read_state(payload) != STATE_DELETED:
                 return True
         return False
 
@@ -320,7 +322,7 @@ class DialogTracker:
         min_version = 0
         created_ms = store.wall_ms
         if old_record is not None:
-            min_version = dialog_record_version(old_record)
+            min_version = read_version(old_record)
             created_ms = _creation_time_for_replacement(old_record, dialog_id, store.wall_ms)
         if store.clock_step_ms():
             step = encode_clock_step(store.clock_step_ms())
@@ -386,7 +388,7 @@ class DialogTracker:
 
 def _is_id_in_use(store: DialogStore, key: bytes, dialog_id: bytes) -> bool:
     """Return True if a record with the Call-ID and tag in `key` has the number of this dialog ID."""
-    did = format_dialog_id(bytes(DIALOG_ID_OFFSET) + dialog_id)
+    did = format_binary_dialog_id(dialog_id)
     record = store.read_record(key)[0]
     if record is not None and format_dialog_id(record) == did:
         return True
@@ -398,7 +400,7 @@ def _creation_time_for_replacement(old_record: bytes, dialog_id: bytes, now_ms: 
     keeps its ID also keeps its creation time. A dialog with a new ID gets the current time, but at
     least 1 ms more than the old record's.
     """
-    created_ms = get_u64(old_record, CREATED_MS_OFFSET)
+    created_ms = read_created_ms(old_record)
     return created_ms if read_dialog_id(old_record) == dialog_id else max(created_ms + 1, now_ms)
 
 
@@ -409,13 +411,13 @@ def _is_retransmitted_invite(encoded_dialog: bytes, cseq: int, branch_hash: int)
     ended dialog matches only if it was never answered and the writing of its CDR has not begun.
     """
     p = encoded_dialog
-    if get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if read_branch_hash(p) != branch_hash or read_invite_cseq(p) != cseq:
         return False
-    if p[STATE_OFFSET] == STATE_CONFIRMED:
+    if read_state(p) == STATE_CONFIRMED:
         return False
-    if p[STATE_OFFSET] != STATE_DELETED:
+    if read_state(p) != STATE_DELETED:
         return True
-    return get_u64(p, ANSWERED_MS_OFFSET) == 0 and not get_u32(p, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+    return read_answered_ms(p) == 0 and not has_flag(p, FLAG_CDR_WRITE_STARTED)
 
 
 def _is_late_retransmission(encoded_dialog: bytes, cseq: int, branch_hash: int, now_ms: int) -> bool:
@@ -425,12 +427,12 @@ def _is_late_retransmission(encoded_dialog: bytes, cseq: int, branch_hash: int, 
     check is needed because the worker or node that had the transaction may have crashed.
     """
     p = encoded_dialog
-    if get_u32(p, INVITE_BRANCH_HASH_OFFSET) != branch_hash or get_u32(p, INVITE_CSEQ_OFFSET) != cseq:
+    if read_branch_hash(p) != branch_hash or read_invite_cseq(p) != cseq:
         return False
-    since_ms = get_u64(p, ANSWERED_MS_OFFSET)
-    if p[STATE_OFFSET] == STATE_DELETED and get_u32(p, FLAGS_OFFSET) & FLAG_CANCELLED:
-        since_ms = get_u64(p, ENDED_MS_OFFSET)
-    is_setup_over = p[STATE_OFFSET] == STATE_CONFIRMED or p[STATE_OFFSET] == STATE_DELETED
+    since_ms = read_answered_ms(p)
+    if read_state(p) == STATE_DELETED and has_flag(p, FLAG_CANCELLED):
+        since_ms = read_ended_ms(p)
+    is_setup_over = read_state(p) == STATE_CONFIRMED or read_state(p) == STATE_DELETED
     return is_setup_over and since_ms + _RETRANSMISSION_WINDOW_MS > now_ms
 
 

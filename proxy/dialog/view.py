@@ -30,6 +30,7 @@ from proxy.dialog.encoding.layout import (
     TO_URI_INDEX,
     VARIABLES_INDEX,
 )
+from proxy.dialog.encoding.optional_fields import TYPE_BY_FIELD, FieldName, Value
 from proxy.dialog.encoding.record import (
     copy_with_added_leg,
     find_leg_offset,
@@ -85,6 +86,14 @@ class _Number:
         _write_number(_call_of(view), self._locate(view), self.size, value)
 
 
+def _call_number(offset: int) -> _Number:
+    return _Number(layout.HEADER_SIZE_BY_OFFSET[offset], offset)
+
+
+def _leg_number(offset: int, caller_offset: int = 0) -> _Number:
+    return _Number(layout.LEG_SIZE_BY_OFFSET[offset], offset, caller_offset)
+
+
 class _Text:
     """A string of the call, among which are the caller's. A callee has its own at `callee_index` in its leg."""
 
@@ -103,7 +112,7 @@ class _Text:
 
 
 class _Optional:
-    """An optional field of the call, stored by name."""
+    """A shorthand for `get` and `put` of an optional field of the type `BYTES`."""
 
     def __init__(self, name: bytes) -> None:
         self.name = name
@@ -165,24 +174,24 @@ def _write_number(call: DialogView, offset: int, size: int, value: int) -> None:
 
 
 class DialogView:
-    """One call in a well-formed record. `DialogRecord` in decoded.py describes the fields."""
+    """One call in a well-formed record. layout.py and optional_fields.py declare the fields."""
 
-    state = _Number(1, STATE_OFFSET)
-    flags = _Number(4, FLAGS_OFFSET)
-    size = _Number(4, layout.RECORD_LENGTH_OFFSET)
-    version = _Number(8, layout.REPLICATION_VERSION_OFFSET)
-    node = _Number(2, layout.DIALOG_ID_NODE_OFFSET)
-    dialog_id_epoch = _Number(4, layout.DIALOG_ID_EPOCH_OFFSET)
-    owner_node = _Number(2, layout.OWNER_NODE_OFFSET)
-    created_ms = _Number(8, layout.CREATED_MS_OFFSET)
-    answered_ms = _Number(8, layout.ANSWERED_MS_OFFSET)
-    ended_ms = _Number(8, layout.ENDED_MS_OFFSET)
-    timeout_at = _Number(4, layout.TIMEOUT_AT_S_OFFSET)
-    lifetime_s = _Number(4, layout.LIFETIME_S_OFFSET)
-    next_check_at = _Number(4, layout.NEXT_TIMER_CHECK_AT_S_OFFSET)
-    invite_cseq = _Number(4, layout.INVITE_CSEQ_OFFSET)
-    end_reason = _Number(2, layout.END_REASON_OFFSET)
-    end_code = _Number(2, layout.END_STATUS_CODE_OFFSET)
+    state = _call_number(STATE_OFFSET)
+    flags = _call_number(FLAGS_OFFSET)
+    size = _call_number(layout.RECORD_LENGTH_OFFSET)
+    version = _call_number(layout.REPLICATION_VERSION_OFFSET)
+    node = _call_number(layout.DIALOG_ID_NODE_OFFSET)
+    dialog_id_epoch = _call_number(layout.DIALOG_ID_EPOCH_OFFSET)
+    owner_node = _call_number(layout.OWNER_NODE_OFFSET)
+    created_ms = _call_number(layout.CREATED_MS_OFFSET)
+    answered_ms = _call_number(layout.ANSWERED_MS_OFFSET)
+    ended_ms = _call_number(layout.ENDED_MS_OFFSET)
+    timeout_at = _call_number(layout.TIMEOUT_AT_S_OFFSET)
+    lifetime_s = _call_number(layout.LIFETIME_S_OFFSET)
+    next_check_at = _call_number(layout.NEXT_TIMER_CHECK_AT_S_OFFSET)
+    invite_cseq = _call_number(layout.INVITE_CSEQ_OFFSET)
+    end_reason = _call_number(layout.END_REASON_OFFSET)
+    end_code = _call_number(layout.END_STATUS_CODE_OFFSET)
     from_uri = _Text(FROM_URI_INDEX)
     to_uri = _Text(TO_URI_INDEX)
     mangled_from_uri = _Text(layout.REWRITTEN_FROM_URI_INDEX)
@@ -201,14 +210,11 @@ class DialogView:
     media_stats = _Optional(optional_fields.MEDIA_STATS_FIELD)
     media_move = _Optional(optional_fields.MEDIA_MOVE_FIELD)
     media_before_move = _Optional(optional_fields.MEDIA_BEFORE_MOVE_FIELD)
-    media_node = _Optional(optional_fields.MEDIA_NODE_FIELD)
     media_summary = _Optional(optional_fields.MEDIA_SUMMARY_FIELD)
-    emergency_mark = _Optional(optional_fields.EMERGENCY_FIELD)
     callee_call_id = _Optional(optional_fields.CALLEE_CALL_ID_FIELD)
     session_timer_state = _Optional(optional_fields.SESSION_TIMERS_FIELD)
     bridge_state = _Optional(optional_fields.BRIDGE_FIELD)
     transfer_state = _Optional(optional_fields.TRANSFER_FIELD)
-    transfer_count = _Optional(optional_fields.TRANSFER_COUNT_FIELD)
     parking_state = _Optional(optional_fields.PARKING_FIELD)
     bye_retries = _Optional(optional_fields.BYE_RETRIES_FIELD)
     last_seen = _Optional(optional_fields.LAST_SEEN_FIELD)
@@ -285,12 +291,20 @@ class DialogView:
         """Return True for a bridged, transferred or parked call."""
         return get_u32(self.encoded_record, FLAGS_OFFSET) & FLAG_HAS_BRIDGE_STATE != 0
 
+    def get(self, field: FieldName[Value]) -> Value:
+        """Return the value of an optional field; empty, 0 or False if it is absent."""
+        return TYPE_BY_FIELD[field].decode(self.get_optional_field(field))  # type: ignore[no-any-return]
+
+    def put(self, field: FieldName[Value], value: Value) -> bool:
+        """Assign the value of an optional field. Return False if it already had this value."""
+        return self.put_optional_field(field, TYPE_BY_FIELD[field].encode(value))
+
     def get_optional_field(self, name: bytes) -> bytes:
-        """Return an optional field; empty if it is absent."""
+        """Return the stored bytes of an optional field; empty if it is absent."""
         return read_optional_field_value(self.encoded_record, name)
 
     def put_optional_field(self, name: bytes, value: bytes) -> bool:
-        """Assign an optional field, which an empty value removes. Return False if it already had this value."""
+        """Assign the stored bytes of an optional field; empty ones remove it. Return False if nothing changes."""
         before = self.encoded_record
         self.replace_record(copy_with_optional_field(before, name, value))
         return self.encoded_record is not before
@@ -393,17 +407,19 @@ class Party:
     address = _Text(layout.SOURCE_ADDRESS_INDEX, layout.LEG_DESTINATION_INDEX)  # where the INVITE came from or went
     nat_address = _Text(layout.CALLER_NAT_ADDRESS_INDEX, layout.LEG_NAT_ADDRESS_INDEX)  # empty if Contact is reachable
     sdp = _Text(layout.CALLER_SDP_INDEX, layout.LEG_SDP_INDEX)  # its latest SDP, stored only if it may be needed
-    cseq = _Number(4, layout.LEG_CALLEE_CSEQ_OFFSET, layout.LEG_CALLER_CSEQ_OFFSET)  # the last that it sent, or 0
+    cseq = _leg_number(layout.LEG_CALLEE_CSEQ_OFFSET, layout.LEG_CALLER_CSEQ_OFFSET)  # the last that it sent, or 0
     # The renumbering of requests to this party (cseq_shift.py).
-    own_cseq = _Number(4, layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET)
-    shift_base = _Number(4, layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET)
-    prior_shift = _Number(4, layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET)
+    own_cseq = _leg_number(layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET)
+    shift_base = _leg_number(layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET)
+    prior_shift = _leg_number(
+        layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET
+    )
     # Both parties of a leg share these.
-    state = _Number(1, layout.LEG_STATE_OFFSET)
-    flags = _Number(1, LEG_FLAGS_OFFSET)
-    answered_at_ms = _Number(8, layout.LEG_ANSWERED_MS_OFFSET)
-    ended_at_ms = _Number(8, layout.LEG_ENDED_MS_OFFSET)
-    end_reason = _Number(2, layout.LEG_END_REASON_OFFSET)
+    state = _leg_number(layout.LEG_STATE_OFFSET)
+    flags = _leg_number(LEG_FLAGS_OFFSET)
+    answered_at_ms = _leg_number(layout.LEG_ANSWERED_MS_OFFSET)
+    ended_at_ms = _leg_number(layout.LEG_ENDED_MS_OFFSET)
+    end_reason = _leg_number(layout.LEG_END_REASON_OFFSET)
 
     def leg_offset(self) -> int:
         """Return the position of the leg in the current record, in which a merge may have moved it; -1 if missing."""

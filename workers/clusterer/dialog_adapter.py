@@ -14,6 +14,7 @@ from proxy.dialog.encoding.header import (
     read_creator_node,
     read_next_check_s,
     read_state,
+    read_version,
 )
 from proxy.dialog.encoding.layout import (
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
@@ -27,11 +28,11 @@ from proxy.dialog.encoding.record import (
     read_dialog_id,
     read_dialog_string,
 )
+from proxy.dialog.encoding.tombstone import make_tombstone_for_ended_call
 from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.replication.peer_sync import is_replica_of_long_ended_call, make_tombstone_for_ended_call
+from proxy.dialog.replication.peer_sync import is_replica_of_long_ended_call
 from proxy.dialog.replication.replica_merge import DialogCodec, displaces_unbilled_call
 from proxy.dialog.states import DialogState
-from proxy.dialog.store import dialog_record_version
 from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.limits.counters import CORRUPT_SHM_RECORDS, DIALOG_PROFILE_TABLE_FULL_ERRORS, LOCK_TIMEOUTS
 from proxy.shm.dialog_table import DialogTable
@@ -137,7 +138,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         return not is_new and is_replica_of_long_ended_call(key, body, self.get_stale_call_cutoff_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
-        version = HybridClock().next_version(wall_ms(), dialog_record_version(body))
+        version = HybridClock().next_version(wall_ms(), read_version(body))
         self.table.commit(key, 0, make_tombstone_for_ended_call(body, self._node, version), NO_DEADLINE, 0)
 
     def _profile_memberships(self, payload: bytes) -> list[tuple[bytes, bytes]]:

@@ -10,7 +10,7 @@ from typing import Final
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.fields import list_profile_keys
-from proxy.dialog.encoding.header import read_state
+from proxy.dialog.encoding.header import read_state, read_version
 from proxy.dialog.encoding.record import is_record_well_formed, packed_early_and_active_count, read_dialog_id
 from proxy.dialog.encoding.rows import (
     STATES_STORED_IN_DATABASE,
@@ -23,7 +23,6 @@ from proxy.dialog.encoding.rows import (
 )
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.states import DialogState
-from proxy.dialog.store import dialog_record_version
 from proxy.errors import CorruptRecord, ShmError
 from proxy.registrar.row_differences import (
     COMMIT_OUTCOME_UNKNOWN_SENTINEL,
@@ -101,7 +100,7 @@ class DialogSqlMirror(SqlMirror):
         versions = self.db_state_by_key.get(key, NO_KNOWN_ROWS).versions_by_row_id
         if record_data is None or not self._should_dialog_have_database_row(record_data):
             return RowChanges([], versions, [], None) if versions else None
-        version = dialog_record_version(record_data)
+        version = read_version(record_data)
         if (
             version < self.record_version_at_last_shutdown
             and not versions
@@ -136,7 +135,7 @@ class DialogSqlMirror(SqlMirror):
         The missing row shows that the call has ended.
         """
         payload, cas_token = self.table.read_with_cas_token(key)
-        if payload is not None and dialog_record_version(payload) == version:
+        if payload is not None and read_version(payload) == version:
             with suppress(ShmError):
                 for profile in list_profile_keys(payload) if self.table.commit(key, cas_token, None, 0, 0) else ():
                     self.configured_dialog_profiles.remove_dialog(profile, read_dialog_id(payload), int(time.time()))
@@ -266,7 +265,7 @@ class DialogSqlMirror(SqlMirror):
             payload, cas_token = self.table.read_with_cas_token(record.key)
             version_floor = 0
             if payload is not None and is_record_well_formed(payload):
-                version_floor = dialog_record_version(payload)
+                version_floor = read_version(payload)
                 if version_floor >= (
                     record.version
                     or max(read_last_version_written_by_sipherd(row) + 1, self.startup_time_as_record_version)

@@ -14,6 +14,7 @@ from typing import Final
 
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.media.anchoring import is_media_anchored, load_media_session
 from proxy.features.media.move_state import BY_COMMAND, has_unfinished_remedy, load_move
@@ -134,7 +135,7 @@ class MediaWatch:
         }
         for rows in iter_batches(self._tracker.store.table.scan, _CHECKS_PER_TICK):
             for call in self._load_calls(key for key, _ in rows):
-                if call.emergency_mark:
+                if call.get(EMERGENCY_FIELD):
                     self._queue.appendleft(call.key)
                 elif _has_pending_work(call) or not self._defer_check(call):
                     self._queue.append(call.key)

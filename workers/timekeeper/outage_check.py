@@ -7,10 +7,9 @@ from typing import Final
 import orjson
 
 from proxy.dialog.billing.outage import Outage
-from proxy.dialog.encoding.header import read_owner_node
+from proxy.dialog.encoding.header import read_owner_node, read_version
 from proxy.dialog.encoding.record import is_record_well_formed
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import dialog_record_version
 from proxy.dialog.timers.sweep import STATUS_REQUEST_TIMEOUT
 from proxy.dialog.tracker import DialogTracker
 from proxy.shm.batch_scan import iter_batches
@@ -69,7 +68,7 @@ class OutageCheck:
             for key, record in rows:
                 keys.append(key)
                 if is_record_well_formed(record) and read_owner_node(record) == store.rules.node_id:
-                    self._outage.note_attended_at(version_timestamp_ms(dialog_record_version(record)))
+                    self._outage.note_attended_at(version_timestamp_ms(read_version(record)))
         return keys
 
     def _check(self, key: bytes) -> bool:

@@ -1,11 +1,11 @@
 cimport cython
 
 from proxy.dialog.encoding.fields cimport read_optional_field_value
+from proxy.dialog.encoding.header cimport has_flag
 from proxy.dialog.encoding.record cimport read_dialog_string
-from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport find_byte
 
-cdef int FLAG_CALLER_AUTHENTICATED, FLAGS_OFFSET, FROM_URI_INDEX, MAX_BYTES_PER_TEXT_FIELD
+cdef int FLAG_CALLER_AUTHENTICATED, FROM_URI_INDEX, MAX_BYTES_PER_TEXT_FIELD
 
 @cython.locals(account=bytes)
 cpdef bytes read_caller_account(bytes encoded_dialog)

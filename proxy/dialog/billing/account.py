@@ -5,20 +5,20 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.encoding.fields import read_optional_field_value
-from proxy.dialog.encoding.layout import FLAG_CALLER_AUTHENTICATED, FLAGS_OFFSET, FROM_URI_INDEX
+from proxy.dialog.encoding.header import has_flag
+from proxy.dialog.encoding.layout import FLAG_CALLER_AUTHENTICATED, FROM_URI_INDEX
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
 from proxy.dialog.encoding.record import read_dialog_string
 from proxy.shm.history import MAX_BYTES_PER_TEXT_FIELD
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import find_byte
 
 
 def read_caller_account(encoded_dialog: bytes) -> bytes:
     """Return the caller's user@domain as verified by `authorize()`, or empty bytes."""
     account = read_optional_field_value(encoded_dialog, CALLER_ACCOUNT_FIELD)
-    if account or not get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CALLER_AUTHENTICATED:
+    if account or not has_flag(encoded_dialog, FLAG_CALLER_AUTHENTICATED):
         return account
     return extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX))
 

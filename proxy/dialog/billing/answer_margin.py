@@ -6,12 +6,11 @@ from typing import Final
 
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.fields import copy_with_optional_field
-from proxy.dialog.encoding.header import has_flag, read_created_ms, read_creator_node
+from proxy.dialog.encoding.header import has_flag, read_answered_ms, read_created_ms, read_creator_node
 from proxy.dialog.encoding.optional_fields import ANSWER_MARGIN_FIELD
 from proxy.dialog.encoding.record import read_dialog_string
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.store import DialogStore
-from proxy.shm.little_endian import get_u64
 
 MAX_ANSWER_MARGIN_MS: Final = 32_000  # a callee retransmits its 2xx for 64*T1 (RFC 3261 §13.3.1.4)
 _RETRANSMISSION_GAP_MS: Final = 8_000  # twice T2, so one retransmission may be lost
@@ -23,7 +22,7 @@ def with_answer_margin(draft: bytearray, store: DialogStore) -> bytearray:
     Call this only while the node may lack a peer's changes. A merge with an earlier answer removes the margin.
     """
     record = bytes(draft)
-    answered_ms = get_u64(record, layout.ANSWERED_MS_OFFSET)
+    answered_ms = read_answered_ms(record)
     if not answered_ms or has_flag(record, layout.FLAG_ANSWER_INFERRED_FROM_BYE):
         return draft
     if not _may_be_retransmission(record, answered_ms, store):

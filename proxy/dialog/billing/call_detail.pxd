@@ -3,23 +3,23 @@ cimport cython
 from proxy.dialog.billing.account cimport read_caller_account
 from proxy.dialog.billing.ended_call cimport read_failure_cause, read_hangup_reason
 from proxy.dialog.encoding.fields cimport read_optional_field_value
-from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header cimport (
+    count_legs, leg_offset_at, read_answered_ms, read_created_ms, read_creator_node, read_end_code, read_end_reason,
+    read_ended_ms, read_flags, read_id_epoch, read_id_number, read_leg_answered_ms, read_leg_ended_ms,
+    read_steady_answer_ms, read_steady_end_ms, read_steady_start_ms,
+)
 from proxy.dialog.encoding.record cimport read_dialog_string, read_leg_field
 from proxy.dialog.legs.nat cimport host_of
 from proxy.dialog.view cimport DialogView
 from proxy.shm.named_values cimport decode_pairs, find_value_by_name
-from proxy.shm.packed cimport get_u16, get_u32, get_u64
 from proxy.sip.bytes_builder cimport BytesBuilder
 from proxy.sip.grammar cimport find_byte
 
 cdef unsigned int FLAG_END_UNCONFIRMED, FLAG_RECORDED, GATEWAY_BYE_PENDING_FLAGS
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, DIALOG_ID_OFFSET, END_STATUS_CODE_OFFSET
-cdef int END_REASON_OFFSET
-cdef int ENDED_MS_OFFSET, DIALOG_ID_EPOCH_OFFSET, FLAGS_OFFSET
-cdef int LEG_COUNT_OFFSET, DIALOG_ID_NODE_OFFSET, FROM_URI_INDEX, RECORD_HEADER_BYTES
+cdef int FROM_URI_INDEX
 cdef int PROFILES_INDEX
 cdef int SOURCE_ADDRESS_INDEX, TO_URI_INDEX, VARIABLES_INDEX
-cdef int LEG_ANSWERED_MS_OFFSET, LEG_HEADER_BYTES, LEG_DESTINATION_INDEX, LEG_ENDED_MS_OFFSET
+cdef int LEG_DESTINATION_INDEX
 cdef int LEG_ROUTES_INDEX, LEG_TAG_INDEX
 cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT, END_REASON_FAILED
 cdef unsigned int STATUS_OK

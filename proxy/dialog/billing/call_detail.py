@@ -18,33 +18,36 @@ from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.encoding.decoded import DialogRecord, decode_numbers, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
-from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header import (
+    count_legs,
+    leg_offset_at,
+    read_answered_ms,
+    read_created_ms,
+    read_creator_node,
+    read_end_code,
+    read_end_reason,
+    read_ended_ms,
+    read_flags,
+    read_id_epoch,
+    read_id_number,
+    read_leg_answered_ms,
+    read_leg_ended_ms,
+    read_steady_answer_ms,
+    read_steady_end_ms,
+    read_steady_start_ms,
+)
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
-    CREATED_MS_OFFSET,
-    DIALOG_ID_EPOCH_OFFSET,
-    DIALOG_ID_NODE_OFFSET,
-    DIALOG_ID_OFFSET,
-    END_REASON_OFFSET,
-    END_STATUS_CODE_OFFSET,
-    ENDED_MS_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_END_UNCONFIRMED,
     FLAG_RECORDED,
-    FLAGS_OFFSET,
     FROM_URI_INDEX,
     GATEWAY_BYE_PENDING_FLAGS,
-    LEG_ANSWERED_MS_OFFSET,
     LEG_CONTACT_INDEX,
-    LEG_COUNT_OFFSET,
     LEG_DESTINATION_INDEX,
-    LEG_ENDED_MS_OFFSET,
-    LEG_HEADER_BYTES,
     LEG_ROUTES_INDEX,
     LEG_TAG_INDEX,
     PROFILES_INDEX,
-    RECORD_HEADER_BYTES,
     SOURCE_ADDRESS_INDEX,
     TO_URI_INDEX,
     VARIABLES_INDEX,
@@ -55,9 +58,6 @@ from proxy.dialog.encoding.optional_fields import (
     BRIDGE_FIELD,
     CALLED_NUMBER_FIELD,
     CALLED_USER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_START_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_DETAILS_FIELD,
     FORWARDED_BY_FIELD,
@@ -84,7 +84,6 @@ from proxy.sip.bytes_builder import BytesBuilder
 from proxy.sip.reason import find_q850_cause
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
 _ENDING_PARTY_BY_REASON = {
@@ -129,13 +128,13 @@ def _add_party_fields_to_cdr(key: bytes, encoded_dialog: bytes, leg_offset: int)
     """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
     p, key_bytes, line = encoded_dialog, key, _cdr_buffer
     line.add(b'{"did":"')
-    _add_hex_number_to_cdr(get_u16(p, DIALOG_ID_NODE_OFFSET))
+    _add_hex_number_to_cdr(read_creator_node(p))
     line.add(b".")
-    _add_hex_number_to_cdr(get_u32(p, DIALOG_ID_EPOCH_OFFSET))
+    _add_hex_number_to_cdr(read_id_epoch(p))
     line.add(b".")
-    _add_hex_number_to_cdr(get_u64(p, DIALOG_ID_OFFSET))
+    _add_hex_number_to_cdr(read_id_number(p))
     line.add(b'","node":')
-    line.add_number(get_u16(p, DIALOG_ID_NODE_OFFSET))
+    line.add_number(read_creator_node(p))
     tag_at = find_byte(key_bytes, 0, len(key), 0) + 1
     tag_end = find_byte(key_bytes, tag_at, len(key), 0)
     _add_json_string_to_cdr(b',"call_id":"', key_bytes[: tag_at - 1] if tag_at else key)
@@ -178,17 +177,13 @@ def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
     (clock_steps.py).
     """
     p = encoded_dialog
-    answered_ms = get_u64(p, ANSWERED_MS_OFFSET)
-    _add_seconds_to_cdr(b',"start":', get_u64(p, CREATED_MS_OFFSET))
+    answered_ms = read_answered_ms(p)
+    _add_seconds_to_cdr(b',"start":', read_created_ms(p))
     _add_time_or_null_to_cdr(b',"answer":', answered_ms)
-    _add_seconds_to_cdr(b',"end":', get_u64(p, ENDED_MS_OFFSET))
-    start = read_time_without_clock_jumps_ms(encoded_dialog, CREATED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD)
-    end = read_time_without_clock_jumps_ms(encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-    answer_time_ms = (
-        read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
-        if answered_ms
-        else end
-    )
+    _add_seconds_to_cdr(b',"end":', read_ended_ms(p))
+    start = read_steady_start_ms(encoded_dialog)
+    end = read_steady_end_ms(encoded_dialog)
+    answer_time_ms = read_steady_answer_ms(encoded_dialog) if answered_ms else end
     _add_seconds_to_cdr(b',"setup_time":', answer_time_ms - start if answer_time_ms > start else 0)
     return _add_seconds_to_cdr(b',"duration":', end - answer_time_ms if end > answer_time_ms else 0)
 
@@ -196,13 +191,13 @@ def _add_time_fields_to_cdr(encoded_dialog: bytes) -> int:
 def _add_outcome_fields_to_cdr(encoded_dialog: bytes) -> int:
     """Append the CDR fields that say how the call ended and where it was routed."""
     p = encoded_dialog
-    is_answered, reason = get_u64(p, ANSWERED_MS_OFFSET) > 0, get_u16(p, END_REASON_OFFSET)
+    is_answered, reason = read_answered_ms(p) > 0, read_end_reason(p)
     rejected_by = EMPTY_BYTES if is_answered else read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD)
     is_local = (
         reason == END_REASON_FAILED and len(rejected_by) > 0 and not rejected_by.startswith(REMOTE_REJECTION_SOURCES)
     )
     _cdr_buffer.add(b',"code":')
-    _cdr_buffer.add_number(STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET))
+    _cdr_buffer.add_number(STATUS_OK if is_answered else read_end_code(p))
     _add_json_string_to_cdr(b',"reason":"', END_REASON_NAMES[reason])
     _add_json_string_to_cdr(b',"hung_up":"', b"proxy" if is_local else _ENDING_PARTY_BY_REASON_ID[reason])
     _add_json_string_to_cdr(b',"refused_by":"', rejected_by)
@@ -258,13 +253,13 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
         _add_json_string_to_cdr(b',"attest":"', attest)
         _add_json_string_to_cdr(b',"origid":"', read_optional_field_value(encoded_dialog, ORIGID_FIELD))
         _add_json_string_to_cdr(b',"verstat":"', verstat)
-    flags = get_u32(p, FLAGS_OFFSET)
+    flags = read_flags(p)
     if flags & FLAG_RECORDED:
         line.add(b',"siprec":' + format_recording_for_cdr(encoded_dialog))
     if flags & FLAG_END_UNCONFIRMED or flags & GATEWAY_BYE_PENDING_FLAGS == GATEWAY_BYE_PENDING_FLAGS:
         line.add(b',"unconfirmed":true')
     is_end_inferred = flags & FLAG_END_INFERRED_FROM_TIMEOUT != 0
-    if cause and get_u16(p, END_REASON_OFFSET) == EndReason.SETUP_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET):
+    if cause and read_end_reason(p) == EndReason.SETUP_TIMEOUT and not read_answered_ms(p):
         is_end_inferred = True  # the server has missed the final response, which may have been a 2xx
     margin = read_optional_field_value(encoded_dialog, ANSWER_MARGIN_FIELD)
     if is_end_inferred or margin or flags & FLAG_ANSWER_INFERRED_FROM_BYE:
@@ -292,7 +287,7 @@ def format_forwards(stored: bytes) -> bytes:
 def _add_reason_headers_to_cdr(encoded_dialog: bytes) -> int:
     """Append the Reason header of the BYE, CANCEL or failure response that ended the call, and its Q.850 cause."""
     prefix, reasons = b',"hangup_reason":"', read_hangup_reason(encoded_dialog)
-    if not reasons and not get_u64(encoded_dialog, ANSWERED_MS_OFFSET):
+    if not reasons and not read_answered_ms(encoded_dialog):
         prefix, reasons = b',"details":"', read_optional_field_value(encoded_dialog, FAILURE_DETAILS_FIELD)
     if not reasons:
         return 0
@@ -331,17 +326,17 @@ def _add_other_answered_legs_to_cdr(encoded_dialog: bytes, main_leg_offset: int)
     """
     p, line = encoded_dialog, _cdr_buffer
     has_forks = False
-    leg = RECORD_HEADER_BYTES
-    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        if leg != main_leg_offset and get_u64(p, leg + LEG_ANSWERED_MS_OFFSET):
+    index = cython.declare(cython.int)
+    for index in range(count_legs(p)):
+        leg = leg_offset_at(index)
+        if leg != main_leg_offset and read_leg_answered_ms(p, leg):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
             _add_json_string_to_cdr(b'{"callee_tag":"', read_leg_field(encoded_dialog, leg, LEG_TAG_INDEX))
             _add_json_string_to_cdr(b',"destination":"', read_leg_field(encoded_dialog, leg, LEG_DESTINATION_INDEX))
-            _add_seconds_to_cdr(b',"answer":', get_u64(p, leg + LEG_ANSWERED_MS_OFFSET))
-            _add_time_or_null_to_cdr(b',"end":', get_u64(p, leg + LEG_ENDED_MS_OFFSET))
+            _add_seconds_to_cdr(b',"answer":', read_leg_answered_ms(p, leg))
+            _add_time_or_null_to_cdr(b',"end":', read_leg_ended_ms(p, leg))
             line.add(b"}")
-        leg += LEG_HEADER_BYTES
     return line.add(b"]") if has_forks else 0
 
 
@@ -353,15 +348,15 @@ def _find_answering_leg_offset(encoded_dialog: bytes) -> int:
     """
     p = encoded_dialog
     answering_leg = last_leg = 0
-    leg = RECORD_HEADER_BYTES
-    while leg < RECORD_HEADER_BYTES + p[LEG_COUNT_OFFSET] * LEG_HEADER_BYTES:
-        answered_ms = get_u64(p, leg + LEG_ANSWERED_MS_OFFSET)
-        if answered_ms and answered_ms == get_u64(p, ANSWERED_MS_OFFSET):
+    index = cython.declare(cython.int)
+    for index in range(count_legs(p)):
+        leg = leg_offset_at(index)
+        answered_ms = read_leg_answered_ms(p, leg)
+        if answered_ms and answered_ms == read_answered_ms(p):
             return leg
-        if answered_ms and (not answering_leg or answered_ms < get_u64(p, answering_leg + LEG_ANSWERED_MS_OFFSET)):
+        if answered_ms and (not answering_leg or answered_ms < read_leg_answered_ms(p, answering_leg)):
             answering_leg = leg
         last_leg = leg
-        leg += LEG_HEADER_BYTES
     return answering_leg or last_leg
 
 

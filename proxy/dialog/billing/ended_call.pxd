@@ -2,14 +2,14 @@ cimport cython
 
 from proxy.dialog.billing.account cimport extract_user_at_host
 from proxy.dialog.encoding.fields cimport read_optional_field_value
-from proxy.dialog.encoding.header cimport read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header cimport (
+    has_flag, read_answered_ms, read_created_ms, read_end_code, read_end_reason, read_ended_ms, read_flags,
+    read_steady_answer_ms, read_steady_end_ms,
+)
 from proxy.dialog.encoding.record cimport read_dialog_string
 from proxy.dialog.view cimport DialogView
 from proxy.shm.history_codec cimport append_cause, encode_event
-from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
-cdef int ANSWERED_MS_OFFSET, CREATED_MS_OFFSET, END_STATUS_CODE_OFFSET, ENDED_MS_OFFSET
-cdef int END_REASON_OFFSET, FLAGS_OFFSET
 cdef unsigned int FLAG_ACK_MISSING, FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED, FLAG_USES_MEDIA_RELAY, _AUDIO_OVERDUE_MS
 cdef dict _CAUSE_BY_END_REASON, _REASON_FIELD_BY_END_REASON
 cdef tuple _SUMMARY_BY_END_REASON

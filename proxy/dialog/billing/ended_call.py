@@ -5,26 +5,29 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
-import cython
 import orjson
 
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.dialog.billing.default_cause import default_cause
 from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
-from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header import (
+    has_flag,
+    read_answered_ms,
+    read_created_ms,
+    read_end_code,
+    read_end_reason,
+    read_ended_ms,
+    read_flags,
+    read_steady_answer_ms,
+    read_steady_end_ms,
+)
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
-    CREATED_MS_OFFSET,
-    END_REASON_OFFSET,
-    END_STATUS_CODE_OFFSET,
-    ENDED_MS_OFFSET,
     FLAG_ACK_MISSING,
     FLAG_CALLER_ANONYMOUS,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_RECORDED,
     FLAG_USES_MEDIA_RELAY,
-    FLAGS_OFFSET,
     FROM_URI_INDEX,
     SOURCE_ADDRESS_INDEX,
     TO_URI_INDEX,
@@ -35,8 +38,6 @@ from proxy.dialog.encoding.optional_fields import (
     CALLER_ACCOUNT_FIELD,
     CALLER_REASON_FIELD,
     CAUSE_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
-    CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_DETAILS_FIELD,
     GATEWAYS_TRIED_FIELD,
@@ -53,9 +54,6 @@ from proxy.dialog.view import DialogView
 from proxy.limits import causes
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES, append_cause, encode_event, encode_summary
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 _HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
 STATUS_OK = 200
@@ -82,8 +80,8 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
     caller is listed under its authenticated account.
     """
     p = encoded_dialog = call.encoded_record
-    is_answered = get_u64(p, ANSWERED_MS_OFFSET) > 0
-    is_anonymous = get_u32(p, FLAGS_OFFSET) & FLAG_CALLER_ANONYMOUS
+    is_answered = read_answered_ms(p) > 0
+    is_anonymous = has_flag(p, FLAG_CALLER_ANONYMOUS)
     account = read_optional_field_value(encoded_dialog, CALLER_ACCOUNT_FIELD)
     texts = (
         account if is_anonymous else extract_user_at_host(read_dialog_string(encoded_dialog, FROM_URI_INDEX)),
@@ -98,16 +96,16 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
         read_optional_field_value(encoded_dialog, TRANSFERRED_BY_FIELD),
         read_optional_field_value(encoded_dialog, MEDIA_SUMMARY_FIELD if is_answered else FAILURE_DETAILS_FIELD),
     )
-    if is_answered and get_u32(p, FLAGS_OFFSET) & FLAG_RECORDED:
+    if is_answered and has_flag(p, FLAG_RECORDED):
         texts = (*texts[:-1], b", ".join(filter(None, (texts[-1], format_recording_for_history(encoded_dialog)))))
     duration_ms = _read_duration_ms(encoded_dialog) if is_answered else 0
-    code = STATUS_OK if is_answered else get_u16(p, END_STATUS_CODE_OFFSET)
-    event = encode_event(_HISTORY_EVENT_KIND_CALL, get_u64(p, CREATED_MS_OFFSET), texts, code, duration_ms, 1, 0, node)
+    code = STATUS_OK if is_answered else read_end_code(p)
+    event = encode_event(_HISTORY_EVENT_KIND_CALL, read_created_ms(p), texts, code, duration_ms, 1, 0, node)
     return append_cause(event, read_failure_cause(encoded_dialog)) + _encode_summary(encoded_dialog, is_answered)
 
 
 def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:
-    reason, header = get_u16(encoded_dialog, END_REASON_OFFSET), read_hangup_reason(encoded_dialog)
+    reason, header = read_end_reason(encoded_dialog), read_hangup_reason(encoded_dialog)
     attempts = read_optional_field_value(encoded_dialog, FAILED_ATTEMPTS_FIELD)
     media = _read_media_summary(encoded_dialog) if is_answered else EMPTY_BYTES
     if header or attempts or media:
@@ -116,8 +114,8 @@ def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:
 
 
 def _read_duration_ms(encoded_dialog: bytes) -> int:
-    end = read_time_without_clock_jumps_ms(encoded_dialog, ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
-    answer = read_time_without_clock_jumps_ms(encoded_dialog, ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD)
+    end = read_steady_end_ms(encoded_dialog)
+    answer = read_steady_answer_ms(encoded_dialog)
     return max(end - answer, 0)
 
 
@@ -135,7 +133,7 @@ def _read_media_summary(encoded_dialog: bytes) -> bytes:
 
 def read_hangup_reason(encoded_dialog: bytes) -> bytes:
     """Return the Reason header of the BYE or CANCEL that ended a call; empty if there was none."""
-    field = _REASON_FIELD_BY_END_REASON.get(get_u16(encoded_dialog, END_REASON_OFFSET))
+    field = _REASON_FIELD_BY_END_REASON.get(read_end_reason(encoded_dialog))
     return EMPTY_BYTES if field is None else read_optional_field_value(encoded_dialog, field)
 
 
@@ -145,36 +143,36 @@ def add_gateway_durations(calls: Sequence[DialogView], durations_ms: defaultdict
         record = call.encoded_record
         gateways = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
         # Without a number, a phone has answered after the gateways failed.
-        if gateways and get_u64(record, ANSWERED_MS_OFFSET) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
+        if gateways and read_answered_ms(record) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
             durations_ms[gateways].append(_read_duration_ms(record))
 
 
 def awaits_media_statistics(call: DialogView, now: int) -> bool:
     """Return True while an ended call's cause may still change, because its media relay has not reported yet."""
     p = call.encoded_record
-    if not get_u32(p, FLAGS_OFFSET) & FLAG_USES_MEDIA_RELAY or not get_u64(p, ANSWERED_MS_OFFSET):
+    if not has_flag(p, FLAG_USES_MEDIA_RELAY) or not read_answered_ms(p):
         return False
-    return now < get_u64(p, ENDED_MS_OFFSET) // 1000 + _MEDIA_STATISTICS_WAIT_S
+    return now < read_ended_ms(p) // 1000 + _MEDIA_STATISTICS_WAIT_S
 
 
 def read_failure_cause(encoded_dialog: bytes) -> bytes:
     """Return the cause of a call's failure (proxy/limits/causes.py), or empty bytes if it has not failed."""
     p = encoded_dialog
-    answered_ms, flags = get_u64(p, ANSWERED_MS_OFFSET), get_u32(p, FLAGS_OFFSET)
+    answered_ms, flags = read_answered_ms(p), read_flags(p)
     if not answered_ms:
         rejected_by, status = (
             read_optional_field_value(encoded_dialog, REJECTED_BY_FIELD),
-            get_u16(p, END_STATUS_CODE_OFFSET),
+            read_end_code(p),
         )
         stored = read_optional_field_value(encoded_dialog, CAUSE_FIELD) if rejected_by else EMPTY_BYTES
         return stored or (default_cause(rejected_by, status) if status else EMPTY_BYTES)
     if flags & FLAG_ACK_MISSING:
         return causes.NO_ACK
-    cause = _CAUSE_BY_END_REASON.get(get_u16(p, END_REASON_OFFSET), EMPTY_BYTES)
+    cause = _CAUSE_BY_END_REASON.get(read_end_reason(p), EMPTY_BYTES)
     if cause and b'"lost":true' in read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD):
         return causes.MEDIA_LOST
     # the audio of a bridged call may have been counted for the other call
-    if cause or flags & FLAG_HAS_BRIDGE_STATE or get_u64(p, ENDED_MS_OFFSET) < answered_ms + _AUDIO_OVERDUE_MS:
+    if cause or flags & FLAG_HAS_BRIDGE_STATE or read_ended_ms(p) < answered_ms + _AUDIO_OVERDUE_MS:
         return cause
     media = read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD)
     if not media or b'"on_hold":' in media:

@@ -1,9 +1,7 @@
-"""A whole dialog record as plain data, for database rows, listings and merging replicas. Features use view.py.
+"""A whole dialog record as plain data, for database rows, listings and new records. Features use view.py.
 
-The two dataclasses define everything that is known about a call. A field added to either is stored,
-merged, written to the database and replicated without further code. `_declare_int_field` and
-`_declare_string_field` fields have fixed positions in the binary layout. Fields added after version
-0.1.0 are optional fields (optional_fields.py), stored by name.
+The attributes name fields that layout.py and optional_fields.py declare. An optional field needs no attribute: those
+without one are preserved in `unknown_optional_fields`.
 """
 
 from __future__ import annotations
@@ -22,9 +20,14 @@ from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.shm.opensips_hash import opensips_hash
 
 
-def _declare_int_field(offset: int, size: int, default: int = 0) -> Any:
-    """Declare a dataclass field that is stored as a `size`-byte integer at `offset` in the header."""
-    return field(default=default, metadata={"number": slice(offset, offset + size)})
+def _declare_call_number(offset: int, default: int = 0) -> Any:
+    """Declare a dataclass field for the integer at `offset` in the record's header."""
+    return field(default=default, metadata={"number": slice(offset, offset + layout.HEADER_SIZE_BY_OFFSET[offset])})
+
+
+def _declare_leg_number(offset: int, default: int = 0) -> Any:
+    """Declare a dataclass field for the integer at `offset` in a leg's header."""
+    return field(default=default, metadata={"number": slice(offset, offset + layout.LEG_SIZE_BY_OFFSET[offset])})
 
 
 def _declare_string_field(index: int) -> Any:
@@ -53,32 +56,32 @@ class LegRecord:
     # route set to this party, in sending order, without our own entry
     route_set: bytes = _declare_string_field(layout.LEG_ROUTES_INDEX)
     socket: bytes = _declare_string_field(layout.LEG_SOCKET_INDEX)  # our listening socket facing this party
-    state: int = _declare_int_field(layout.LEG_STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    flags: int = _declare_int_field(layout.LEG_FLAGS_OFFSET, 1)
-    cseq: int = _declare_int_field(layout.LEG_CALLEE_CSEQ_OFFSET, 4)  # last CSeq that this party sent, or 0
+    state: int = _declare_leg_number(layout.LEG_STATE_OFFSET, DialogState.UNCONFIRMED)
+    flags: int = _declare_leg_number(layout.LEG_FLAGS_OFFSET)
+    cseq: int = _declare_leg_number(layout.LEG_CALLEE_CSEQ_OFFSET)  # last CSeq that this party sent, or 0
     # last CSeq that the caller sent to this callee
-    caller_cseq: int = _declare_int_field(layout.LEG_CALLER_CSEQ_OFFSET, 4)
+    caller_cseq: int = _declare_leg_number(layout.LEG_CALLER_CSEQ_OFFSET)
     # CSeq of our last own request to this callee
-    proxy_cseq_to_callee: int = _declare_int_field(layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET, 4)
+    proxy_cseq_to_callee: int = _declare_leg_number(layout.LEG_OWN_CSEQ_TO_CALLEE_OFFSET)
     # CSeq of our last own request to the caller on this callee's behalf
-    proxy_cseq_to_caller: int = _declare_int_field(layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET, 4)
-    answered_at_ms: int = _declare_int_field(layout.LEG_ANSWERED_MS_OFFSET, 8)
-    ended_at_ms: int = _declare_int_field(layout.LEG_ENDED_MS_OFFSET, 8)
-    end_reason: int = _declare_int_field(layout.LEG_END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _declare_int_field(layout.LEG_END_STATUS_CODE_OFFSET, 2)
+    proxy_cseq_to_caller: int = _declare_leg_number(layout.LEG_OWN_CSEQ_TO_CALLER_OFFSET)
+    answered_at_ms: int = _declare_leg_number(layout.LEG_ANSWERED_MS_OFFSET)
+    ended_at_ms: int = _declare_leg_number(layout.LEG_ENDED_MS_OFFSET)
+    end_reason: int = _declare_leg_number(layout.LEG_END_REASON_OFFSET, EndReason.NONE)
+    end_code: int = _declare_leg_number(layout.LEG_END_STATUS_CODE_OFFSET)
     # value of `caller_cseq` when `proxy_cseq_to_callee` was assigned
-    caller_cseq_at_last_proxy_request: int = _declare_int_field(layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET, 4)
+    caller_cseq_at_last_proxy_request: int = _declare_leg_number(layout.LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET)
     # offset added to the caller's CSeqs up to `caller_cseq_at_last_proxy_request`
-    previous_cseq_offset_to_callee: int = _declare_int_field(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET, 4)
+    previous_cseq_offset_to_callee: int = _declare_leg_number(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET)
     # value of `cseq` when `proxy_cseq_to_caller` was assigned
-    callee_cseq_at_last_proxy_request: int = _declare_int_field(layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET, 4)
-    previous_cseq_offset_to_caller: int = _declare_int_field(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET, 4)
+    callee_cseq_at_last_proxy_request: int = _declare_leg_number(layout.LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET)
+    previous_cseq_offset_to_caller: int = _declare_leg_number(layout.LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET)
     # the address to which the INVITE was sent
     destination: bytes = _declare_string_field(layout.LEG_DESTINATION_INDEX)
     # its real address, if it differs from its Contact (NAT)
     nat_address: bytes = _declare_string_field(layout.LEG_NAT_ADDRESS_INDEX)
     sdp: bytes = _declare_string_field(layout.LEG_SDP_INDEX)  # its latest SDP, stored only if it may be needed
-    # optional fields of later versions
+    # the optional fields that have no attribute
     unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
     @property
@@ -92,25 +95,25 @@ class DialogRecord:
     """Decoded state of all dialogs created by one INVITE, with one leg per forked callee."""
 
     key: bytes
-    node: int = _declare_int_field(layout.DIALOG_ID_NODE_OFFSET, 2)
-    dialog_id_epoch: int = _declare_int_field(layout.DIALOG_ID_EPOCH_OFFSET, 4)
-    dialog_id_serial_number: int = _declare_int_field(layout.DIALOG_ID_OFFSET, 8)
-    state: int = _declare_int_field(layout.STATE_OFFSET, 1, DialogState.UNCONFIRMED)
-    version: int = _declare_int_field(layout.REPLICATION_VERSION_OFFSET, 8)
-    owner_node: int = _declare_int_field(layout.OWNER_NODE_OFFSET, 2)
-    created_ms: int = _declare_int_field(layout.CREATED_MS_OFFSET, 8)
-    answered_ms: int = _declare_int_field(layout.ANSWERED_MS_OFFSET, 8)
-    ended_ms: int = _declare_int_field(layout.ENDED_MS_OFFSET, 8)
-    timeout_at: int = _declare_int_field(layout.TIMEOUT_AT_S_OFFSET, 4)
-    lifetime_s: int = _declare_int_field(layout.LIFETIME_S_OFFSET, 4)
-    next_check_at: int = _declare_int_field(layout.NEXT_TIMER_CHECK_AT_S_OFFSET, 4)
-    flags: int = _declare_int_field(layout.FLAGS_OFFSET, 4)
-    user_flags: int = _declare_int_field(layout.USER_FLAGS_OFFSET, 4)
+    node: int = _declare_call_number(layout.DIALOG_ID_NODE_OFFSET)
+    dialog_id_epoch: int = _declare_call_number(layout.DIALOG_ID_EPOCH_OFFSET)
+    dialog_id_serial_number: int = _declare_call_number(layout.DIALOG_ID_OFFSET)
+    state: int = _declare_call_number(layout.STATE_OFFSET, DialogState.UNCONFIRMED)
+    version: int = _declare_call_number(layout.REPLICATION_VERSION_OFFSET)
+    owner_node: int = _declare_call_number(layout.OWNER_NODE_OFFSET)
+    created_ms: int = _declare_call_number(layout.CREATED_MS_OFFSET)
+    answered_ms: int = _declare_call_number(layout.ANSWERED_MS_OFFSET)
+    ended_ms: int = _declare_call_number(layout.ENDED_MS_OFFSET)
+    timeout_at: int = _declare_call_number(layout.TIMEOUT_AT_S_OFFSET)
+    lifetime_s: int = _declare_call_number(layout.LIFETIME_S_OFFSET)
+    next_check_at: int = _declare_call_number(layout.NEXT_TIMER_CHECK_AT_S_OFFSET)
+    flags: int = _declare_call_number(layout.FLAGS_OFFSET)
+    user_flags: int = _declare_call_number(layout.USER_FLAGS_OFFSET)
     # hash of the INVITE's Via branch
-    invite_branch_hash: int = _declare_int_field(layout.INVITE_BRANCH_HASH_OFFSET, 4)
-    invite_cseq: int = _declare_int_field(layout.INVITE_CSEQ_OFFSET, 4)
-    end_reason: int = _declare_int_field(layout.END_REASON_OFFSET, 2, EndReason.NONE)
-    end_code: int = _declare_int_field(layout.END_STATUS_CODE_OFFSET, 2)
+    invite_branch_hash: int = _declare_call_number(layout.INVITE_BRANCH_HASH_OFFSET)
+    invite_cseq: int = _declare_call_number(layout.INVITE_CSEQ_OFFSET)
+    end_reason: int = _declare_call_number(layout.END_REASON_OFFSET, EndReason.NONE)
+    end_code: int = _declare_call_number(layout.END_STATUS_CODE_OFFSET)
     from_uri: bytes = _declare_string_field(layout.FROM_URI_INDEX)
     to_uri: bytes = _declare_string_field(layout.TO_URI_INDEX)
     sharing_tag: bytes = _declare_string_field(layout.SHARING_TAG_INDEX)
@@ -163,7 +166,7 @@ class DialogRecord:
     callee_reason: bytes = declare_optional_field(optional_fields.CALLEE_REASON_FIELD)
     caller: LegRecord = field(default_factory=LegRecord)
     callees: list[LegRecord] = field(default_factory=list)
-    # optional fields of later versions
+    # the optional fields that have no attribute
     unknown_optional_fields: NameValuePairs = field(default_factory=list)
 
     @property

@@ -1,78 +1,72 @@
-"""Binary layout of a dialog record, format 2.
+"""The fields of a dialog record that have a fixed position, in format 2. optional_fields.py has all others.
 
-The key is the Call-ID, a zero byte and the caller's tag. For a further INVITE with the same Call-ID
-and tag, a zero byte and the dialog ID (did) follow. Integers are little-endian. Times are Unix
-times in ms or s, and 0 means "not yet".
+The key is the Call-ID, a zero byte and the caller's tag. For a further INVITE with the same Call-ID and tag, a zero
+byte and the dialog ID (did) follow. The record consists of
 
-    0   u8  format (2)      1   u8  callee legs     2   u8  state     3   u8  profiles
-    4   u32 total length    8   u64 version (HLC)
-    16  did: u64 number, u32 epoch, u16 node, u16 zero. If bit 63 of the number is set,
-        its other bits are OpenSIPS' `dlg_id`; otherwise it has the format of 0.1.0
-    32  u64 created ms      40  u64 answered ms     48  u64 ended ms
-    56  u32 timeout at s    60  u32 lifetime s      64  u32 next check at s
-    68  u32 flags           72  u32 the policy's flags
-    76  u32 CSeq of the INVITE
-    80  u16 end reason      82  u16 end code        84  u16 owner node    86  u16 zero
-    88  u16 lengths of: From URI, To URI, caller's Contact, route set and socket,
-        sharing tag, variables, profiles, source address, caller's SDP, caller's real
-        address (NAT), rewritten From URI, rewritten To URI, optional fields
-    116 u32 hash of the INVITE's branch, the same on every node; it distinguishes
-        INVITEs with the same Call-ID and tag
-    120 80 bytes per callee leg:
-        0   u8 state        1   u8 flags        2   u16 end code    4   u16 end reason
-        6   u16 zero        8   u32 callee's last CSeq   12  u32 caller's last CSeq to it
-        16  u32 our last own CSeq to the callee          20  u32 the same to the caller
-        24  u64 answered ms                              32  u64 ended ms
-        40  u32 offset of the leg's strings, counted from the end of the last leg
-        44  u16 lengths of: tag, Contact, route set, socket, destination address, SDP,
-            real address (NAT), optional fields
-        60  u32 the caller's last CSeq at our last own request to the callee
-        64  u32 shift applied to CSeqs up to that one (see `allocate_cseq`)
-        68  u32 the callee's last CSeq at our last own request to the caller
-        72  u32 shift applied to CSeqs up to that one
-        76  u32 zero
-    …   the dialog's strings in the order above, then those of the legs
+1. the header,
+2. a leg header for each callee,
+3. the call's strings, in the order of their indexes, and
+4. the strings of each leg.
 
-A route set holds the comma-separated Route values from this server to that party, in sending order,
-without our own. A socket is the configured host and port of our listener.
+Integers are little-endian, and undeclared bytes are zero. Times are Unix times, and 0 means "not yet". A merge keeps
+the winning replica's value (replica_merge.py), unless a field's comment names another rule.
 
-Variables, profiles and optional fields are lists of: u8 length, name, u16 length, value. Optional
-fields (optional_fields.py) did not exist in version 0.1.0. That version preserves them when
-it copies a record, drops them when it re-encodes one, and leaves their length without the data in a
-tombstone.
+A route set holds the comma-separated Route values from this server to that party, in sending order, without our own. A
+socket is the configured host and port of our listener. Variables, profiles and optional fields are lists of: u8 length,
+name, u16 length, value. A tombstone of release 0.1.0 has the length of the optional fields without their data.
+
+The positions cannot change, so a new field is an optional one. Only this package and transitions.py use the offsets.
 """
 
 from typing import Final
 
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 2  # the first byte
 RECORD_HEADER_BYTES: Final = 120
 LEG_HEADER_BYTES: Final = 80
+STRING_FIELD_COUNT: Final = 14
+LEG_STRING_FIELD_COUNT: Final = 8
 
-LEG_COUNT_OFFSET: Final = 1
-STATE_OFFSET: Final = 2
-PROFILE_COUNT_OFFSET: Final = 3
-RECORD_LENGTH_OFFSET: Final = 4
-REPLICATION_VERSION_OFFSET: Final = 8
-DIALOG_ID_OFFSET: Final = 16
-DIALOG_ID_EPOCH_OFFSET: Final = 24
-DIALOG_ID_NODE_OFFSET: Final = 28
+HEADER_SIZE_BY_OFFSET: Final[dict[int, int]] = {}
+LEG_SIZE_BY_OFFSET: Final[dict[int, int]] = {}
+_U8, _U16, _U32, _U64 = 1, 2, 4, 8
+
+
+def _in_header(offset: int, size: int) -> int:
+    HEADER_SIZE_BY_OFFSET[offset] = size
+    return offset
+
+
+def _in_leg(offset: int, size: int) -> int:
+    LEG_SIZE_BY_OFFSET[offset] = size
+    return offset
+
+
+LEG_COUNT_OFFSET: Final = _in_header(1, _U8)  # a merge adds the legs that a BYE has ended
+STATE_OFFSET: Final = _in_header(2, _U8)  # a `DialogState`; a merge derives it from the legs
+PROFILE_COUNT_OFFSET: Final = _in_header(3, _U8)
+RECORD_LENGTH_OFFSET: Final = _in_header(4, _U32)
+REPLICATION_VERSION_OFFSET: Final = _in_header(8, _U64)  # of the hybrid logical clock
+# The dialog ID: a number, an epoch, the node that created the record, and two zero bytes.
+DIALOG_ID_OFFSET: Final = _in_header(16, _U64)
+DIALOG_ID_EPOCH_OFFSET: Final = _in_header(24, _U32)
+DIALOG_ID_NODE_OFFSET: Final = _in_header(28, _U16)
 OFFSET_AFTER_DIALOG_ID: Final = 32
-# bit in a dialog ID's number that marks OpenSIPS' format
-DIALOG_ID_OPENSIPS_FORMAT_BIT: Final = 1 << 63
-CREATED_MS_OFFSET: Final = 32
-ANSWERED_MS_OFFSET: Final = 40
-ENDED_MS_OFFSET: Final = 48
-TIMEOUT_AT_S_OFFSET: Final = 56
-LIFETIME_S_OFFSET: Final = 60
-NEXT_TIMER_CHECK_AT_S_OFFSET: Final = 64
-FLAGS_OFFSET: Final = 68
-USER_FLAGS_OFFSET: Final = 72
-INVITE_CSEQ_OFFSET: Final = 76
-END_REASON_OFFSET: Final = 80
-END_STATUS_CODE_OFFSET: Final = 82
-OWNER_NODE_OFFSET: Final = 84
-STRING_LENGTHS_OFFSET: Final = 88
-INVITE_BRANCH_HASH_OFFSET: Final = 116
+DIALOG_ID_OPENSIPS_FORMAT_BIT: Final = 1 << 63  # if the number has it, its other bits are OpenSIPS' `dlg_id`
+CREATED_MS_OFFSET: Final = _in_header(32, _U64)
+ANSWERED_MS_OFFSET: Final = _in_header(40, _U64)  # a merge takes the earlier one
+ENDED_MS_OFFSET: Final = _in_header(48, _U64)  # a merge takes the better end (call_end.py)
+TIMEOUT_AT_S_OFFSET: Final = _in_header(56, _U32)
+LIFETIME_S_OFFSET: Final = _in_header(60, _U32)
+NEXT_TIMER_CHECK_AT_S_OFFSET: Final = _in_header(64, _U32)  # a merge that adds pings, a transfer or the end moves it
+FLAGS_OFFSET: Final = _in_header(68, _U32)  # `FLAG_…`; a merge adds those of whatever it takes from the loser
+USER_FLAGS_OFFSET: Final = _in_header(72, _U32)  # the policy's flags
+INVITE_CSEQ_OFFSET: Final = _in_header(76, _U32)
+END_REASON_OFFSET: Final = _in_header(80, _U16)  # an `EndReason`; merged with the end
+END_STATUS_CODE_OFFSET: Final = _in_header(82, _U16)
+OWNER_NODE_OFFSET: Final = _in_header(84, _U16)  # the node that changed the record last
+STRING_LENGTHS_OFFSET: Final = _in_header(88, STRING_FIELD_COUNT * _U16)
+# The same on every node. It distinguishes INVITEs with the same Call-ID and tag.
+INVITE_BRANCH_HASH_OFFSET: Final = _in_header(116, _U32)
 
 FROM_URI_INDEX: Final = 0
 TO_URI_INDEX: Final = 1
@@ -88,25 +82,28 @@ CALLER_NAT_ADDRESS_INDEX: Final = 10
 REWRITTEN_FROM_URI_INDEX: Final = 11
 REWRITTEN_TO_URI_INDEX: Final = 12
 OPTIONAL_FIELDS_INDEX: Final = 13
-STRING_FIELD_COUNT: Final = 14
 
-LEG_STATE_OFFSET: Final = 0
-LEG_FLAGS_OFFSET: Final = 1
-LEG_END_STATUS_CODE_OFFSET: Final = 2
-LEG_END_REASON_OFFSET: Final = 4
-LEG_CALLEE_CSEQ_OFFSET: Final = 8
-LEG_CALLER_CSEQ_OFFSET: Final = 12
-LEG_OWN_CSEQ_TO_CALLEE_OFFSET: Final = 16
-LEG_OWN_CSEQ_TO_CALLER_OFFSET: Final = 20
-LEG_ANSWERED_MS_OFFSET: Final = 24
-LEG_ENDED_MS_OFFSET: Final = 32
-LEG_STRINGS_OFFSET: Final = 40
-LEG_STRING_LENGTHS_OFFSET: Final = 44
-LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET: Final = 60
-LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET: Final = 64
-LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET: Final = 68
-LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET: Final = 72
+LEG_STATE_OFFSET: Final = _in_leg(0, _U8)  # a `DialogState`; a merge takes that of an ACK or BYE
+LEG_FLAGS_OFFSET: Final = _in_leg(1, _U8)  # `LEG_FLAG_…`; a merge adds those of whatever it takes from the loser
+LEG_END_STATUS_CODE_OFFSET: Final = _in_leg(2, _U16)
+LEG_END_REASON_OFFSET: Final = _in_leg(4, _U16)  # merged with the state
+# Each party's last CSeq. A merge takes the higher one.
+LEG_CALLEE_CSEQ_OFFSET: Final = _in_leg(8, _U32)
+LEG_CALLER_CSEQ_OFFSET: Final = _in_leg(12, _U32)
+# The CSeq of our last own request to each party. With the last four fields it defines the shift (cseq_shift.py), of
+# which a merge takes the larger one.
+LEG_OWN_CSEQ_TO_CALLEE_OFFSET: Final = _in_leg(16, _U32)
+LEG_OWN_CSEQ_TO_CALLER_OFFSET: Final = _in_leg(20, _U32)
+LEG_ANSWERED_MS_OFFSET: Final = _in_leg(24, _U64)  # a merge takes the earlier one
+LEG_ENDED_MS_OFFSET: Final = _in_leg(32, _U64)  # merged with the state
+LEG_STRINGS_OFFSET: Final = _in_leg(40, _U32)  # where the leg's strings begin, counted from the end of the last leg
+LEG_STRING_LENGTHS_OFFSET: Final = _in_leg(44, LEG_STRING_FIELD_COUNT * _U16)
+LEG_CALLER_CSEQ_AT_OWN_REQUEST_OFFSET: Final = _in_leg(60, _U32)
+LEG_PRIOR_CSEQ_DELTA_TO_CALLEE_OFFSET: Final = _in_leg(64, _U32)
+LEG_CALLEE_CSEQ_AT_OWN_REQUEST_OFFSET: Final = _in_leg(68, _U32)
+LEG_PRIOR_CSEQ_DELTA_TO_CALLER_OFFSET: Final = _in_leg(72, _U32)
 
+# If only the loser of a merge has seen the leg's 2xx, it supplies the route set, and the strings that are empty.
 LEG_TAG_INDEX: Final = 0
 LEG_CONTACT_INDEX: Final = 1
 LEG_ROUTES_INDEX: Final = 2
@@ -115,7 +112,6 @@ LEG_DESTINATION_INDEX: Final = 4
 LEG_SDP_INDEX: Final = 5
 LEG_NAT_ADDRESS_INDEX: Final = 6
 LEG_OPTIONAL_FIELDS_INDEX: Final = 7
-LEG_STRING_FIELD_COUNT: Final = 8
 
 # Dialog flags. The first six are OpenSIPS' create_dialog flags B, P, p, R, r and E.
 FLAG_BYE_ON_TIMEOUT: Final = 1

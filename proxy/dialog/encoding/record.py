@@ -124,6 +124,11 @@ def read_dialog_id(encoded_dialog: bytes) -> bytes:
     return p[DIALOG_ID_OFFSET:OFFSET_AFTER_DIALOG_ID]
 
 
+def format_binary_dialog_id(dialog_id: bytes) -> bytes:
+    """Return the text form of a result of `read_dialog_id`."""
+    return format_dialog_id(bytes(DIALOG_ID_OFFSET) + dialog_id)
+
+
 def format_dialog_id(encoded_dialog: bytes) -> bytes:
     """Return the dialog ID as it appears in this server's Record-Route entry.
 

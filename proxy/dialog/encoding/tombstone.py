@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import cython
 
+from proxy.dialog.encoding.header import clear_flags, write_version
 from proxy.dialog.encoding.layout import (
+    ENDED_ONLY_BY_TIMEOUT_FLAGS,
     FLAG_CDR_WRITE_STARTED,
     FLAG_CDR_WRITTEN,
     FLAGS_OFFSET,
@@ -44,6 +46,15 @@ def make_dialog_tombstone(encoded_dialog: bytes) -> bytearray:
     for field in range(STRING_FIELD_COUNT):
         put_u16(p, STRING_LENGTHS_OFFSET + 2 * field, 0)
     return draft
+
+
+def make_tombstone_for_ended_call(encoded_dialog: bytes, node: int, version: int) -> bytes:
+    """Return the tombstone with which `node` replaces a peer's record of a call that has ended."""
+    draft = make_dialog_tombstone(encoded_dialog)
+    draft[STATE_OFFSET] = STATE_DELETED
+    clear_flags(draft, ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    write_version(draft, node, version)
+    return bytes(draft)
 
 
 def is_dialog_tombstone(encoded_dialog: bytes) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_HAS_BRIDGE_STATE
+from proxy.dialog.encoding.optional_fields import TRANSFER_COUNT_FIELD
 from proxy.dialog.feature_state.bridge import SDP_RENEGOTIATION_STEPS, Bridge, CallPartyReference, TransferState
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
@@ -50,7 +51,7 @@ def is_being_transferred(tracker: DialogTracker, dialog: Dialog) -> bool:
 def store_transfer_state(record: Dialog, transfer: TransferState | None) -> None:
     """Store the state of a call transfer in the dialog record `record`. Pass None to remove the state."""
     if transfer is not None and not record.transfer_state:  # tells a merge which copy has missed it
-        record.transfer_count = b"%d" % (int(record.transfer_count or b"0") + 1)
+        record.put(TRANSFER_COUNT_FIELD, record.get(TRANSFER_COUNT_FIELD) + 1)
     record.transfer_state = b"" if transfer is None else transfer.encode()
     recompute_bridge_flag(record)
 

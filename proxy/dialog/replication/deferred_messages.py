@@ -10,7 +10,7 @@ observation to the record for 30 seconds, which covers replication lag. If a pee
 the node also stores the observation in the dialog table. From there it is replicated, and every
 node that has the call's record applies it, however late that is.
 
-A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
+A stored observation has the form of a tombstone, so all other code ignores it.
 Its flags include `FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
@@ -30,6 +30,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
+from struct import Struct
 from typing import Final, NamedTuple
 
 from proxy.dialog.billing.answering_gateway import with_answering_gateway_last
@@ -39,7 +40,23 @@ from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.decoded import DialogRecord, decode_dialog_record, encode_dialog_record
 from proxy.dialog.encoding.fields import copy_with_optional_field
-from proxy.dialog.encoding.header import read_time_without_clock_jumps_ms
+from proxy.dialog.encoding.header import (
+    clear_flags,
+    count_legs,
+    has_flag,
+    leg_offset_at,
+    read_answered_ms,
+    read_branch_hash,
+    read_ended_ms,
+    read_flags,
+    read_invite_cseq,
+    read_leg_answered_ms,
+    read_state,
+    read_steady_answer_ms,
+    read_steady_end_ms,
+    subtract_clock_step,
+    write_end_code,
+)
 from proxy.dialog.encoding.optional_fields import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
@@ -62,12 +79,12 @@ from proxy.dialog.transitions import (
 from proxy.dialog.view import DialogView
 from proxy.errors import ShmError
 from proxy.limits.bounds import MAX_DIALOG_LEGS
-from proxy.shm.little_endian import get_u32, get_u64, put_u16, put_u32, put_u64
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 _2XX_RETENTION_MS: Final = 35_000  # 64*T1, and the next sweeps
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
+_CLOCK_STEP_HALVES: Final = Struct("<II")
 _MESSAGE_KEY_SEPARATOR: Final = b"\0!"
 
 
@@ -109,6 +126,11 @@ class MessageAwaitingDialog(NamedTuple):
         return self.dialog_event == DialogEvent.INVITE_2XX and 0 <= now_ms - self.time_ms < _2XX_RETENTION_MS
 
     @property
+    def steady_time_ms(self) -> int:
+        """The time of the message, without the steps of the system clock."""
+        return self.time_ms - self.wall_clock_adjustment_ms
+
+    @property
     def dialog_table_key(self) -> bytes:
         """The key under which this ACK, BYE or response is kept in the dialog table until it can be applied."""
         name = b"%d %d %b %b" % (self.dialog_event, self.from_caller, self.dialog_id, self.callee_tag)
@@ -120,7 +142,7 @@ def is_deferred_message_record(payload: bytes) -> bool:
     """Return True if a dialog table entry is not a call, but an ACK, BYE or response that waits to
     be applied to one.
     """
-    return get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL != 0
+    return has_flag(payload, layout.FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL)
 
 
 def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog | None:
@@ -132,7 +154,7 @@ def decode_deferred_message(key: bytes, payload: bytes) -> MessageAwaitingDialog
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        timestamp = record.created_ms, decode_clock_step(payload[layout.TIMEOUT_AT_S_OFFSET :])
+        timestamp = record.created_ms, decode_clock_step(_CLOCK_STEP_HALVES.pack(record.timeout_at, record.lifetime_s))
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         callee = CalleeRoutingInfo(*address) if address else None
         return MessageAwaitingDialog(DialogEvent(int(event)), *parties, *timestamp, *details, callee)
@@ -218,10 +240,10 @@ def _store_deferred_message(store: DialogStore, unmatched: MessageAwaitingDialog
         invite_branch_hash=unmatched.branch_hash,
         end_code=unmatched.status,
     )
-    draft = bytearray(encode_dialog_record(record))
-    draft[layout.TIMEOUT_AT_S_OFFSET : layout.NEXT_TIMER_CHECK_AT_S_OFFSET] = encode_clock_step(
-        unmatched.wall_clock_adjustment_ms
+    record.timeout_at, record.lifetime_s = _CLOCK_STEP_HALVES.unpack(
+        encode_clock_step(unmatched.wall_clock_adjustment_ms)
     )
+    draft = bytearray(encode_dialog_record(record))
     with suppress(ShmError):
         # The record is due at once. If the key exists, the first of several retransmissions is
         # kept.
@@ -262,13 +284,13 @@ def _belongs_to_call(unmatched: MessageAwaitingDialog, payload: bytes) -> bool:
     The Call-ID and tag are already known to match.
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
-        invite = (get_u32(payload, layout.INVITE_CSEQ_OFFSET), get_u32(payload, layout.INVITE_BRANCH_HASH_OFFSET))
+        invite = (read_invite_cseq(payload), read_branch_hash(payload))
         return invite == (unmatched.cseq, unmatched.branch_hash)
     if not unmatched.dialog_id or unmatched.dialog_id == format_dialog_id(payload):
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
     leg = find_leg_offset(payload, unmatched.callee_tag)
-    return leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+    return leg >= 0 and read_leg_answered_ms(payload, leg) > 0
 
 
 def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDialog) -> bool:
@@ -278,18 +300,18 @@ def _is_message_applied_to_record(payload: bytes, unmatched: MessageAwaitingDial
     still replace the record `payload` and undo that effect.
     """
     if unmatched.dialog_event == DialogEvent.INVITE_FAILED:
-        return payload[layout.STATE_OFFSET] > DialogState.EARLY
-    flags, leg = (get_u32(payload, layout.FLAGS_OFFSET), find_leg_offset(payload, unmatched.callee_tag))
+        return read_state(payload) > DialogState.EARLY
+    flags, leg = (read_flags(payload), find_leg_offset(payload, unmatched.callee_tag))
     if flags & layout.FLAG_CDR_WRITE_STARTED:
-        return get_u64(payload, layout.ANSWERED_MS_OFFSET) > 0 and not is_answer_or_hang_up_inferred(payload)
-    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
+        return read_answered_ms(payload) > 0 and not is_answer_or_hang_up_inferred(payload)
+    is_answered = leg >= 0 and read_leg_answered_ms(payload, leg) > 0
     return is_answered and not flags & layout.FLAG_ANSWER_INFERRED_FROM_BYE
 
 
 def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDialog) -> bytearray | None:
     """Return a call's record updated for an ACK, BYE or response that is applied late; None if nothing changes."""
     store, payload = dialog.store, dialog.encoded_record
-    if get_u32(payload, layout.FLAGS_OFFSET) & layout.FLAG_CDR_WRITE_STARTED:
+    if has_flag(payload, layout.FLAG_CDR_WRITE_STARTED):
         return None
     if unmatched.callee_addresses is not None:
         draft = _copy_updated_for_peer_2xx(unmatched, unmatched.callee_addresses, payload)
@@ -300,14 +322,14 @@ def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDia
     if draft is None:
         return None
     updated = with_answering_gateway_last(bytes(draft))
-    for name, time_offset in (
-        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, layout.ANSWERED_MS_OFFSET),
-        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, layout.ENDED_MS_OFFSET),
+    for name, read_time_ms in (
+        (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_answered_ms),
+        (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, read_ended_ms),
     ):
         has_clock_step = (
             unmatched.wall_clock_adjustment_ms or store.clock_step_ms() or read_system_clock_jump_ms(payload, name)
         )
-        if has_clock_step and get_u64(updated, time_offset) == unmatched.time_ms != get_u64(payload, time_offset):
+        if has_clock_step and read_time_ms(updated) == unmatched.time_ms != read_time_ms(payload):
             updated = copy_with_optional_field(updated, name, encode_clock_step(unmatched.wall_clock_adjustment_ms))
     return bytearray(updated)
 
@@ -322,12 +344,7 @@ def _copy_updated_for_peer_2xx(
     time.
     """
     updated = _copy_with_callee_address(payload, answer, address) or payload
-    leg = find_leg_offset(updated, answer.callee_tag)
-    is_answered = leg >= 0 and get_u64(updated, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
-    if is_answered and _is_message_older_than(
-        answer, updated, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-    ):
-        updated = _copy_with_answer_time(updated, leg, answer.time_ms)
+    updated = _copy_with_earlier_answer(updated, answer) or updated
     return None if updated is payload else bytearray(updated)
 
 
@@ -362,18 +379,18 @@ def _copy_ended_by_failure_response(
     have ended. It is also None for this server's own INVITE to a transfer target, because no caller has got the
     response, and the server may have tried again with credentials or another gateway.
     """
-    flags = get_u32(payload, layout.FLAGS_OFFSET)
+    flags = read_flags(payload)
     if flags & layout.FLAG_HAS_BRIDGE_STATE:
         return None
-    may_be_ended = payload[layout.STATE_OFFSET] != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    if get_u64(payload, layout.ANSWERED_MS_OFFSET) or not may_be_ended:
+    may_be_ended = read_state(payload) != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
+    if read_answered_ms(payload) or not may_be_ended:
         return None
     for name in (REJECTED_BY_FIELD, REJECTION_PHRASE_FIELD):
         payload = copy_with_optional_field(payload, name, b"")
     draft = bytearray(payload)
     is_cancelled = unmatched.status == STATUS_REQUEST_TERMINATED
-    put_u16(draft, layout.END_STATUS_CODE_OFFSET, unmatched.status)
-    put_u32(draft, layout.FLAGS_OFFSET, flags & ~layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
+    write_end_code(draft, unmatched.status)
+    clear_flags(draft, layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
     reason = EndReason.CANCELLED if is_cancelled else EndReason.FAILED
     mark_dialog_ended(draft, store, reason, unmatched.time_ms, is_cancelled)
     return draft
@@ -386,27 +403,20 @@ def _copy_updated_for_ack_or_bye(
     nothing changes. The message could not be applied when it arrived.
     """
     is_ack = unmatched.dialog_event == DialogEvent.ACK
-    has_ended = payload[layout.STATE_OFFSET] == DialogState.DELETED
+    has_ended = read_state(payload) == DialogState.DELETED
     leg = find_leg_offset(payload, unmatched.callee_tag)
-    is_answered = leg >= 0 and get_u64(payload, leg + layout.LEG_ANSWERED_MS_OFFSET) > 0
-    if (
-        is_answered
-        and is_ack
-        and _is_message_older_than(
-            unmatched, payload, leg + layout.LEG_ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-        )
-    ):
-        payload = _copy_with_answer_time(payload, leg, unmatched.time_ms)
-        return apply_ack_to_dialog(payload, store, leg, False, False) or bytearray(payload)
+    is_answered = leg >= 0 and read_leg_answered_ms(payload, leg) > 0
+    if is_ack and (corrected := _copy_with_earlier_answer(payload, unmatched)):
+        return apply_ack_to_dialog(corrected, store, leg, False, False) or bytearray(corrected)
     if is_answered and has_ended:
         return None if is_ack else _copy_with_observed_bye(payload, unmatched)
     if has_ended and not _proves_ended_call_was_answered(payload, unmatched):
         return None
     if leg < 0:
-        if payload[layout.LEG_COUNT_OFFSET] >= MAX_DIALOG_LEGS:
+        if count_legs(payload) >= MAX_DIALOG_LEGS:
             return None
-        leg = layout.RECORD_HEADER_BYTES + payload[layout.LEG_COUNT_OFFSET] * layout.LEG_HEADER_BYTES
-        cseq, strings = get_u32(payload, layout.INVITE_CSEQ_OFFSET), (b"",) * 5
+        leg = leg_offset_at(count_legs(payload))
+        cseq, strings = read_invite_cseq(payload), (b"",) * 5
         payload = copy_with_added_leg(payload, DialogState.EARLY, cseq, 0, unmatched.callee_tag, *strings)
     if not is_answered and (is_ack or not unmatched.from_caller):
         payload = _copy_with_leg_marked_answered(store, unmatched, payload, leg)
@@ -424,12 +434,10 @@ def _proves_ended_call_was_answered(payload: bytes, unmatched: MessageAwaitingDi
     if unmatched.dialog_event == DialogEvent.BYE and unmatched.from_caller:
         return False  # it may have ended an early dialog
     is_ack = unmatched.dialog_event == DialogEvent.ACK
-    if get_u64(payload, layout.ANSWERED_MS_OFFSET):  # another callee, such as voicemail, has answered
-        return is_ack and _is_message_older_than(
-            unmatched, payload, layout.ANSWERED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
-        )
+    if read_answered_ms(payload):  # another callee, such as voicemail, has answered
+        return is_ack and unmatched.steady_time_ms < read_steady_answer_ms(payload)
     # The failure of another branch ends nothing for a caller that has already acknowledged a 2xx.
-    is_older = _is_message_older_than(unmatched, payload, layout.ENDED_MS_OFFSET, CLOCK_ADJUSTMENT_AT_CALL_END_FIELD)
+    is_older = unmatched.steady_time_ms < read_steady_end_ms(payload)
     return is_answer_or_hang_up_inferred(payload) or (is_ack and is_older)
 
 
@@ -442,16 +450,17 @@ def _copy_with_leg_marked_answered(
     is marked even if this node has already ended it.
     """
     is_ack = unmatched.dialog_event == DialogEvent.ACK
-    is_first_answer = is_ack and unmatched.time_ms < get_u64(payload, layout.ANSWERED_MS_OFFSET)
+    is_first_answer = is_ack and unmatched.time_ms < read_answered_ms(payload)
     if is_first_answer:
         payload = _copy_without_route_of_later_answer(payload)
-    draft = bytearray(payload)
-    # the leg's BYE is applied again
-    if payload[leg_offset + layout.LEG_STATE_OFFSET] == DialogState.DELETED:
-        draft[leg_offset + layout.LEG_FLAGS_OFFSET] &= ~layout.LEG_FLAG_BYE_SEEN
+    call = DialogView(b"", payload)
+    callee = call.find_party(unmatched.callee_tag)
+    assert callee is not None
+    if callee.state == DialogState.DELETED:  # the leg's BYE is applied again
+        callee.flags &= ~layout.LEG_FLAG_BYE_SEEN
     if is_first_answer:
-        put_u64(draft, layout.ANSWERED_MS_OFFSET, unmatched.time_ms)
-    return mark_leg_answered_without_2xx(bytes(draft), store, leg_offset, unmatched.time_ms, not is_ack)
+        call.answered_ms = unmatched.time_ms
+    return mark_leg_answered_without_2xx(call.encoded_record, store, leg_offset, unmatched.time_ms, not is_ack)
 
 
 def _copy_without_route_of_later_answer(payload: bytes) -> bytes:
@@ -464,29 +473,25 @@ def _copy_without_route_of_later_answer(payload: bytes) -> bytes:
     return call.encoded_record
 
 
-def _is_message_older_than(
-    unmatched: MessageAwaitingDialog, payload: bytes, time_offset: int, clock_step_field: bytes
-) -> bool:
-    """Return True if an ACK, BYE or response arrived before the timestamp at `time_offset` in the
-    dialog record `payload`.
+def _copy_with_earlier_answer(payload: bytes, message: MessageAwaitingDialog) -> bytes | None:
+    """Return a copy of a dialog record in which a leg was answered at the time of this 2xx or ACK.
+
+    This corrects an answer time that was estimated from a BYE or a retransmitted 2xx. Return None if the leg is not
+    answered, or if the message is not earlier.
     """
-    return unmatched.time_ms - unmatched.wall_clock_adjustment_ms < read_time_without_clock_jumps_ms(
-        payload, time_offset, clock_step_field
-    )
-
-
-def _copy_with_answer_time(payload: bytes, leg_offset: int, time_ms: int) -> bytes:
-    """Return a copy of a dialog record in which a leg's answer time is `time_ms`, the time of the
-    leg's first 2xx or ACK.
-
-    This corrects an answer time that was estimated from a BYE or a retransmitted 2xx.
-    """
-    draft = bytearray(payload)
-    if get_u64(payload, layout.ANSWERED_MS_OFFSET) == get_u64(payload, leg_offset + layout.LEG_ANSWERED_MS_OFFSET):
-        put_u64(draft, layout.ANSWERED_MS_OFFSET, time_ms)
-    put_u64(draft, leg_offset + layout.LEG_ANSWERED_MS_OFFSET, time_ms)
-    put_u32(draft, layout.FLAGS_OFFSET, get_u32(payload, layout.FLAGS_OFFSET) & ~layout.FLAG_ANSWER_INFERRED_FROM_BYE)
-    return bytes(draft)
+    call = DialogView(b"", payload)
+    callee = call.find_party(message.callee_tag)
+    if callee is None or not callee.answered_at_ms:
+        return None
+    if message.steady_time_ms >= subtract_clock_step(
+        payload, callee.answered_at_ms, CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD
+    ):
+        return None
+    if call.answered_ms == callee.answered_at_ms:
+        call.answered_ms = message.time_ms
+    callee.answered_at_ms = message.time_ms
+    call.flags &= ~layout.FLAG_ANSWER_INFERRED_FROM_BYE
+    return call.encoded_record
 
 
 def _copy_with_observed_bye(payload: bytes, bye: MessageAwaitingDialog) -> bytearray | None:

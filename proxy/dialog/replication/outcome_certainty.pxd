@@ -1,8 +1,9 @@
 cimport cython
 
-from proxy.shm.packed cimport get_u16, get_u32, get_u64
+from proxy.dialog.encoding.header cimport (
+    has_flag, read_answered_ms, read_end_code, read_end_reason, read_flags, read_state,
+)
 
-cdef int ANSWERED_MS_OFFSET, END_REASON_OFFSET, END_STATUS_CODE_OFFSET, FLAGS_OFFSET, STATE_OFFSET
 cdef int DIALOG_STATE_DELETED
 cdef unsigned int FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT
 cdef unsigned int FLAG_TIMED_OUT_WHILE_NODE_ISOLATED

@@ -12,24 +12,22 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-import cython
-
+from proxy.dialog.encoding.header import (
+    has_flag,
+    read_answered_ms,
+    read_end_code,
+    read_end_reason,
+    read_flags,
+    read_state,
+)
 from proxy.dialog.encoding.layout import (
-    ANSWERED_MS_OFFSET,
-    END_REASON_OFFSET,
-    END_STATUS_CODE_OFFSET,
     FLAG_ANSWER_INFERRED_FROM_BYE,
     FLAG_END_AT_LAST_SEEN,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_INVITE_REROUTED,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
-    FLAGS_OFFSET,
-    STATE_OFFSET,
 )
 from proxy.dialog.states import PING_END_REASONS, DialogState, EndReason
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u16, get_u32, get_u64
 
 DIALOG_STATE_DELETED = int(DialogState.DELETED)
 STATUS_REQUEST_TIMEOUT = 408
@@ -74,19 +72,19 @@ def confidence_that_call_was_answered(encoded_dialog: bytes) -> int:
     `_ANSWER_NONE` if no answer is recorded.
     """
     p = encoded_dialog
-    if not get_u64(p, ANSWERED_MS_OFFSET):
+    if not read_answered_ms(p):
         return _ANSWER_NONE
-    return _ANSWER_INFERRED if get_u32(p, FLAGS_OFFSET) & FLAG_ANSWER_INFERRED_FROM_BYE else _ANSWER_OBSERVED
+    return _ANSWER_INFERRED if has_flag(p, FLAG_ANSWER_INFERRED_FROM_BYE) else _ANSWER_OBSERVED
 
 
 def confidence_that_call_ended(encoded_dialog: bytes) -> int:
     """Return the `EndEvidence` of a dialog record. A call that has not ended ranks like a timeout."""
     p = encoded_dialog
-    if p[STATE_OFFSET] != DIALOG_STATE_DELETED:
+    if read_state(p) != DIALOG_STATE_DELETED:
         return _END_TIMEOUT
-    evidence = rate_end(get_u16(p, END_REASON_OFFSET), get_u32(p, FLAGS_OFFSET))
+    evidence = rate_end(read_end_reason(p), read_flags(p))
     # Earlier versions set no flag for their timeouts.
-    is_timeout = get_u16(p, END_STATUS_CODE_OFFSET) == STATUS_REQUEST_TIMEOUT and not get_u64(p, ANSWERED_MS_OFFSET)
+    is_timeout = read_end_code(p) == STATUS_REQUEST_TIMEOUT and not read_answered_ms(p)
     return min(evidence, _END_TIMEOUT) if is_timeout else evidence
 
 
@@ -116,9 +114,9 @@ def compare_dialog_copies_by_reliability(first: bytes, second: bytes) -> int:
         return answer_rank - confidence_that_call_was_answered(second)
     first_rank, second_rank = (confidence_that_call_ended(first), confidence_that_call_ended(second))
     if answer_rank == _ANSWER_NONE:
-        is_rerouted = get_u32(first, FLAGS_OFFSET) & FLAG_INVITE_REROUTED
-        if is_rerouted != get_u32(second, FLAGS_OFFSET) & FLAG_INVITE_REROUTED:
+        is_rerouted = has_flag(first, FLAG_INVITE_REROUTED)
+        if is_rerouted != has_flag(second, FLAG_INVITE_REROUTED):
             return 1 if is_rerouted else -1
-    elif first[STATE_OFFSET] != second[STATE_OFFSET] and min(first_rank, second_rank) != _END_ISOLATED:
+    elif read_state(first) != read_state(second) and min(first_rank, second_rank) != _END_ISOLATED:
         return 0
     return first_rank - second_rank

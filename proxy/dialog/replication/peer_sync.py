@@ -9,14 +9,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from proxy.dialog.encoding import layout as dialog_layout
-from proxy.dialog.encoding.header import clear_flags
-from proxy.dialog.encoding.tombstone import is_dialog_tombstone, make_dialog_tombstone
+from proxy.dialog.encoding.header import (
+    read_answered_ms,
+    read_created_ms,
+    read_creator_node,
+    read_ended_ms,
+    read_state,
+)
+from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.little_endian import get_u16, get_u64, put_u16, put_u64
 from proxy.shm.table_integrity import table_intact_since_ms
 
 # Header words of the dialog table.
@@ -95,18 +99,12 @@ class DialogReplicationTimestamps:
         With anycast the result is always False, because anycast nodes do not take over ringing
         calls.
         """
-        is_created_here = get_u16(encoded_dialog, dialog_layout.DIALOG_ID_NODE_OFFSET) == dialog_settings.node_id
-        if (
-            dialog_settings.is_anycast_cluster
-            or not is_created_here
-            or get_u64(encoded_dialog, dialog_layout.ANSWERED_MS_OFFSET)
-        ):
+        is_created_here = read_creator_node(encoded_dialog) == dialog_settings.node_id
+        if dialog_settings.is_anycast_cluster or not is_created_here or read_answered_ms(encoded_dialog):
             return False
         synced_at: int = self._dialog_table_memory.u64(_LAST_SYNC_TIME_OFFSET)
-        ended_at = get_u64(encoded_dialog, dialog_layout.ENDED_MS_OFFSET)
-        return (
-            get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) < synced_at < ended_at + _OUTAGE_DETECTION_DELAY_MS
-        )
+        ended_at = read_ended_ms(encoded_dialog)
+        return read_created_ms(encoded_dialog) < synced_at < ended_at + _OUTAGE_DETECTION_DELAY_MS
 
     def is_long_replication_outage(self, wall_ms: int) -> bool:
         """Return True if this node has been out of sync with its peers for longer than a failover takes."""
@@ -142,19 +140,7 @@ def is_replica_of_long_ended_call(key: bytes, encoded_dialog: bytes, replicated_
     before `replicated_until_ms`, so an older call without a record must have ended and been
     deleted.
     """
-    if get_u64(encoded_dialog, dialog_layout.CREATED_MS_OFFSET) >= replicated_until_ms or is_dialog_tombstone(
-        encoded_dialog
-    ):
+    if read_created_ms(encoded_dialog) >= replicated_until_ms or is_dialog_tombstone(encoded_dialog):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
-    return encoded_dialog[dialog_layout.STATE_OFFSET] != DialogState.DELETED or key.count(b"\0") == 1
-
-
-def make_tombstone_for_ended_call(encoded_dialog: bytes, node: int, version: int) -> bytes:
-    """Return the tombstone with which `node` replaces a peer's record of a call that has ended."""
-    draft = make_dialog_tombstone(encoded_dialog)
-    draft[dialog_layout.STATE_OFFSET] = DialogState.DELETED
-    clear_flags(draft, dialog_layout.ENDED_ONLY_BY_TIMEOUT_FLAGS)
-    put_u16(draft, dialog_layout.OWNER_NODE_OFFSET, node)
-    put_u64(draft, dialog_layout.REPLICATION_VERSION_OFFSET, version)
-    return bytes(draft)
+    return read_state(encoded_dialog) != DialogState.DELETED or key.count(b"\0") == 1

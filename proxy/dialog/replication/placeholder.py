@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog, make_dialog
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
-from proxy.dialog.encoding.layout import RECORD_HEADER_BYTES
+from proxy.dialog.encoding.header import leg_offset_at
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.store import DialogStore
@@ -31,6 +31,6 @@ def make_placeholder_for_unreplicated_dialog(
     early_leg = LegRecord(callee_tag, state=DialogState.EARLY, proxy_cseq_to_callee=cseq_shift)
     payload = encode_dialog_record(DialogRecord(key, state=DialogState.EARLY, callees=[early_leg]))
     dialog = make_dialog(store, key, payload, NOT_YET_REPLICATED_SENTINEL)
-    dialog.did, dialog.callee_leg_offset, dialog.from_caller = (dialog_id, RECORD_HEADER_BYTES, from_caller)
+    dialog.did, dialog.callee_leg_offset, dialog.from_caller = (dialog_id, leg_offset_at(0), from_caller)
     dialog.bye_received_ms = store.wall_ms
     return dialog

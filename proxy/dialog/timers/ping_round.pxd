@@ -1,9 +1,9 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.shm.packed cimport mutable_copy, put_u32
+from proxy.dialog.encoding.header cimport write_next_check_s, write_own_cseq
+from proxy.shm.packed cimport mutable_copy
 
-cdef int LEG_OWN_CSEQ_TO_CALLEE_OFFSET, LEG_OWN_CSEQ_TO_CALLER_OFFSET, NEXT_TIMER_CHECK_AT_S_OFFSET
 
 cdef class PingRound:
     cdef unsigned long long cas_token

@@ -5,14 +5,10 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.layout import (
-    LEG_OWN_CSEQ_TO_CALLEE_OFFSET,
-    LEG_OWN_CSEQ_TO_CALLER_OFFSET,
-    NEXT_TIMER_CHECK_AT_S_OFFSET,
-)
+from proxy.dialog.encoding.header import write_next_check_s, write_own_cseq
 
 if not cython.compiled:
-    from proxy.shm.little_endian import mutable_copy, put_u32
+    from proxy.shm.little_endian import mutable_copy
 
 
 class PingRound:
@@ -29,9 +25,9 @@ def allocate_next_round(dialog: Dialog, previous: PingRound) -> bytearray | None
     if dialog.cas_token != previous.cas_token:
         return None
     draft = mutable_copy(dialog.encoded_record)
-    put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, previous.next_check_at)
+    write_next_check_s(draft, previous.next_check_at)
     if previous.caller_cseq:
-        put_u32(draft, previous.leg + LEG_OWN_CSEQ_TO_CALLER_OFFSET, previous.caller_cseq + 1)
+        write_own_cseq(draft, previous.leg, True, previous.caller_cseq + 1)
     if previous.callee_cseq:
-        put_u32(draft, previous.leg + LEG_OWN_CSEQ_TO_CALLEE_OFFSET, previous.callee_cseq + 1)
+        write_own_cseq(draft, previous.leg, False, previous.callee_cseq + 1)
     return draft

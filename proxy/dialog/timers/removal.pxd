@@ -1,11 +1,11 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.store cimport dialog_record_version
+from proxy.dialog.encoding.header cimport add_flags, read_ended_ms, read_flags, read_state, read_version
 from proxy.dialog.view cimport DialogView
-from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
+from proxy.shm.packed cimport mutable_copy
 
-cdef int ENDED_MS_OFFSET, FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED
+cdef int STATE_DELETED
 cdef unsigned int BYE_PENDING_FLAGS, FLAG_CDR_WRITE_STARTED, FLAG_HAS_BRIDGE_STATE
 cdef unsigned int FLAG_RECORDER_LEG, FLAG_USES_MEDIA_RELAY, GATEWAY_BYE_PENDING_FLAGS
 cdef long long BRIDGED_CALL_HANGUP_WAIT_S, BYE_RESPONSE_TIMEOUT_S, MEDIA_RELEASE_TIMEOUT_S

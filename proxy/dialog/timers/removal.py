@@ -7,20 +7,17 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.header import add_flags, read_ended_ms, read_flags, read_state, read_version
 from proxy.dialog.encoding.layout import (
     BYE_PENDING_FLAGS,
-    ENDED_MS_OFFSET,
     FLAG_CDR_WRITE_STARTED,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_RECORDER_LEG,
     FLAG_USES_MEDIA_RELAY,
-    FLAGS_OFFSET,
     GATEWAY_BYE_PENDING_FLAGS,
-    STATE_OFFSET,
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.states import DialogState
-from proxy.dialog.store import dialog_record_version
 from proxy.dialog.timers.intervals import (
     BRIDGED_CALL_HANGUP_WAIT_S,
     BYE_RESPONSE_TIMEOUT_S,
@@ -30,7 +27,7 @@ from proxy.dialog.timers.intervals import (
 from proxy.dialog.view import DialogView
 
 if not cython.compiled:
-    from proxy.shm.little_endian import get_u32, get_u64, mutable_copy, put_u32
+    from proxy.shm.little_endian import mutable_copy
 
 STATE_DELETED = int(DialogState.DELETED)
 
@@ -38,9 +35,9 @@ STATE_DELETED = int(DialogState.DELETED)
 def is_dialog_removable(call: DialogView, now: int, delete_delay_s: int) -> bool:
     """Return True if an ended dialog has been kept long enough to be deleted."""
     p = call.encoded_record
-    if p[STATE_OFFSET] != STATE_DELETED:
+    if read_state(p) != STATE_DELETED:
         return False
-    ended_at, flags = get_u64(p, ENDED_MS_OFFSET) // 1000, get_u32(p, FLAGS_OFFSET)
+    ended_at, flags = read_ended_ms(p) // 1000, read_flags(p)
     if flags & BYE_PENDING_FLAGS and now < ended_at + BYE_RESPONSE_TIMEOUT_S:
         return False
     # The worker gives up on the gateway long before this.
@@ -69,12 +66,12 @@ def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
 
 
 def _finalize_dialog(dialog: Dialog) -> bool:
-    flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
+    flags = read_flags(dialog.encoded_record)
     if flags & FLAG_CDR_WRITE_STARTED:
         return True
     draft = mutable_copy(dialog.encoded_record)
-    put_u32(draft, FLAGS_OFFSET, flags | FLAG_CDR_WRITE_STARTED)
-    payload = dialog.store.encode_with_new_version(draft, dialog_record_version(dialog.encoded_record))
+    add_flags(draft, FLAG_CDR_WRITE_STARTED)
+    payload = dialog.store.encode_with_new_version(draft, read_version(dialog.encoded_record))
     cas_token = dialog.store.commit_record(dialog.key, dialog.cas_token, payload)
     if cas_token <= WRITE_FAILED_SENTINEL:
         return False

@@ -1,15 +1,14 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.encoding.header cimport read_created_ms
+from proxy.dialog.encoding.header cimport count_legs, has_flag, read_created_ms, read_flags, read_state, read_version
 from proxy.dialog.encoding.record cimport is_record_well_formed, read_dialog_string
 from proxy.dialog.replication.outcome_certainty cimport is_answer_or_hang_up_inferred
 from proxy.dialog.encoding.tombstone cimport is_dialog_tombstone
-from proxy.dialog.store cimport DialogStore, dialog_record_version
+from proxy.dialog.store cimport DialogStore
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.shm.packed cimport get_u32
 
-cdef int FLAGS_OFFSET, STATE_OFFSET, STATE_DELETED, STATE_EARLY, _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
+cdef int STATE_DELETED, STATE_EARLY, _SWEEPS_TO_WAIT_AFTER_PEER_RESYNC
 cdef unsigned int FLAG_CDR_WRITE_STARTED, CLEANUP_PENDING_FLAGS, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL
 
 

@@ -6,10 +6,8 @@ The next sweep finds whatever was left undone, so the process may be killed at a
 
 from __future__ import annotations
 
-import cython
-
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.header import read_created_ms
+from proxy.dialog.encoding.header import count_legs, has_flag, read_created_ms, read_flags, read_state, read_version
 from proxy.dialog.encoding.inactive_records import scan_inactive_records
 from proxy.dialog.encoding.layout import (
     CLEANUP_PENDING_FLAGS,
@@ -17,10 +15,7 @@ from proxy.dialog.encoding.layout import (
     FLAG_END_REQUESTED,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL,
-    FLAGS_OFFSET,
-    LEG_COUNT_OFFSET,
     SHARING_TAG_INDEX,
-    STATE_OFFSET,
 )
 from proxy.dialog.encoding.record import is_record_well_formed, read_dialog_string
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
@@ -35,13 +30,9 @@ from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_infe
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.replication.split_merge import lacks_number_of_gateway
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
-from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import LockTimeout
 from proxy.limits.counters import DIALOGS_DROPPED_UNREPLICATED, LOCK_TIMEOUTS, STALE_DIALOG_PROFILE_ENTRIES_REMOVED
-
-if not cython.compiled:
-    from proxy.shm.little_endian import get_u32
 
 STATE_EARLY = int(DialogState.EARLY)
 STATE_DELETED = int(DialogState.DELETED)
@@ -132,8 +123,8 @@ class DialogSweep:
             self.dialog_tracker.delete_record_if_corrupt(key)
             return
         payload = dialog.encoded_record
-        state = payload[STATE_OFFSET]
-        if get_u32(payload, FLAGS_OFFSET) & FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL:
+        state = read_state(payload)
+        if has_flag(payload, FLAG_HOLDS_MESSAGE_OF_UNKNOWN_CALL):
             self._apply_stored_message_to_dialog(dialog)
         elif not self.dialog_tracker.store.is_owned_by_this_node(payload):
             return  # the responsible node advances its deadline
@@ -144,7 +135,7 @@ class DialogSweep:
             self.on_ongoing_dialog_timer(dialog)
         elif not self._must_delay_cdr_for_peer(payload):
             self.clean_up_ended_dialog(dialog)
-        elif get_u32(payload, FLAGS_OFFSET) & CLEANUP_PENDING_FLAGS:
+        elif has_flag(payload, CLEANUP_PENDING_FLAGS):
             self.send_byes_and_release_media(dialog)
 
     def _apply_stored_message_to_dialog(self, message_entry: Dialog) -> None:
@@ -200,13 +191,13 @@ class DialogSweep:
                 encoded_dialog, self.dialog_tracker.store.rules
             ) or self._may_peer_have_other_answer(encoded_dialog)
             is_uncertain = is_uncertain or lacks_number_of_gateway(encoded_dialog)
-        is_finalized = get_u32(encoded_dialog, FLAGS_OFFSET) & FLAG_CDR_WRITE_STARTED
+        is_finalized = has_flag(encoded_dialog, FLAG_CDR_WRITE_STARTED)
         return is_uncertain and not is_finalized and self.is_waiting_for_peers
 
     def _may_peer_have_other_answer(self, encoded_dialog: bytes) -> bool:
         """Return True if a call has several legs, and this node has not served its sharing tag for the whole call."""
         store = self.dialog_tracker.store
-        if encoded_dialog[LEG_COUNT_OFFSET] < 2 or not store.may_lack_peer_changes():
+        if count_legs(encoded_dialog) < 2 or not store.may_lack_peer_changes():
             return False
         tag = read_dialog_string(encoded_dialog, SHARING_TAG_INDEX)
         return bool(tag) and not store.may_trust_silence(tag, read_created_ms(encoded_dialog))
@@ -243,7 +234,7 @@ class DialogSweep:
         for key, scanned_payload in rows:
             if not is_record_well_formed(scanned_payload) or not is_dialog_tombstone(scanned_payload):
                 continue
-            version = dialog_record_version(scanned_payload)
+            version = read_version(scanned_payload)
             if version >= early_cutoff:
                 continue
             if keeps_ids and store.wall_ms <= read_created_ms(scanned_payload) + MAX_START_DIFFERENCE_MS:
@@ -292,5 +283,5 @@ def _needs_worker_to_send_requests(dialog: Dialog) -> bool:
 
     That is so if its termination was requested or a transfer is in progress.
     """
-    flags = get_u32(dialog.encoded_record, FLAGS_OFFSET)
+    flags = read_flags(dialog.encoded_record)
     return bool(flags & FLAG_END_REQUESTED) or (flags & FLAG_HAS_BRIDGE_STATE > 0 and dialog.transfer is not None)

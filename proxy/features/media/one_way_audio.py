@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.optional_fields import ROUTED_TWICE_FIELD
+from proxy.dialog.encoding.optional_fields import MEDIA_NODE_FIELD, ROUTED_TWICE_FIELD
 from proxy.dialog.view import DialogView
 from proxy.features.media.quality import MIN_AUDIO_GAP_S, CallQualityStatsDict, decode_quality_stats, find_relay_parties
 from proxy.features.media.relays import NgResponse
@@ -41,9 +41,9 @@ def drop_unproven_silence(call: Dialog, stats: CallQualityStatsDict, is_final: b
 def _may_use_session_of_peer(call: Dialog) -> bool:
     """Return True if another node has anchored a call too, or may have moved it and not replicated that yet."""
     store = call.store
-    if call.get_optional_field(ROUTED_TWICE_FIELD):
+    if call.get(ROUTED_TWICE_FIELD):
         return True
-    if call.media_node == b"%d" % store.rules.node_id:
+    if call.get(MEDIA_NODE_FIELD) == store.rules.node_id:
         return False
     return store.may_lack_peer_changes() and not store.may_trust_silence(call.sharing_tag, call.created_ms)
 

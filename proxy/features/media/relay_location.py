@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import MEDIA_NODE_FIELD
 
 _LOOPBACK_ADDRESS: Final = re.compile(
     r"(127[.\d]+|\[::1]|(.+\.)?localhost|localhost[46]?(\.localdomain[46]?)?|ip6-(localhost|loopback))\.?(:\d+)?",
@@ -20,11 +21,11 @@ def is_loopback_relay(relay_name: str) -> bool:
 
 def is_on_peer_loopback(call: Dialog, relay_name: str) -> bool:
     """Return True if another node created a call's session, at an address that means another relay here."""
-    is_from_peer = (call.media_node or b"%d" % call.node) != b"%d" % call.store.rules.node_id
+    is_from_peer = (call.get(MEDIA_NODE_FIELD) or call.node) != call.store.rules.node_id
     return is_from_peer and is_loopback_relay(relay_name)
 
 
 def put_media_node(call: Dialog) -> bool:
     """Record that this node has created the call's current session. This is a change for `Dialog.update`."""
-    call.media_node = b"%d" % call.store.rules.node_id
+    call.put(MEDIA_NODE_FIELD, call.store.rules.node_id)
     return True

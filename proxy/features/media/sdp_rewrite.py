@@ -11,7 +11,12 @@ from typing import Final
 
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_RECORDED, LEG_FLAG_2XX_MISSED
-from proxy.dialog.encoding.optional_fields import EARLY_MOVE_FIELD, MEDIA_NODE_FIELD, MEDIA_SESSION_FIELD
+from proxy.dialog.encoding.optional_fields import (
+    EARLY_MOVE_FIELD,
+    EMERGENCY_FIELD,
+    MEDIA_NODE_FIELD,
+    MEDIA_SESSION_FIELD,
+)
 from proxy.dialog.states import DialogState
 from proxy.features.media.anchoring import (
     MediaAnchor,
@@ -490,7 +495,7 @@ class PendingSdpRewrite:
         worker = self.media_anchor.worker
         worker.counters.add(SDPS_FAILED_ON_ALL_MEDIA_RELAYS, 1)
         session = load_media_session(self.dialog)
-        may_bypass = MediaBypass in worker.features or bool(self.dialog.emergency_mark)
+        may_bypass = MediaBypass in worker.features or self.dialog.get(EMERGENCY_FIELD)
         if not may_bypass or session.offerer_tag or session.sdp_by_tag:
             self.callback(None)
             return

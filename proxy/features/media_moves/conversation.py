@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
 from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
@@ -89,7 +90,7 @@ class Conversation:
     @property
     def is_emergency(self) -> bool:
         """True for an emergency call."""
-        return bool(self.calls[0].emergency_mark or self.calls[-1].emergency_mark)
+        return self.calls[0].get(EMERGENCY_FIELD) or self.calls[-1].get(EMERGENCY_FIELD)
 
     @property
     def is_established(self) -> bool:

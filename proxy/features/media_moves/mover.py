@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
 from proxy.dialog.view import DialogView
 from proxy.features.media.anchoring import MediaAnchor, Mover, SdpRewriteCallback
 from proxy.features.media.move_state import BY_COMMAND, MediaMove, has_unfinished_remedy
@@ -37,7 +38,7 @@ def encode_check_request(call: DialogView, since_ms: int) -> tuple[bytes, bytes]
     `since_ms` is when the call's relay was last known to work.
     """
     key = leading_key(call)
-    return key.partition(b"\0")[0], b"%d %d %b" % (bool(call.emergency_mark), since_ms, key)
+    return key.partition(b"\0")[0], b"%d %d %b" % (call.get(EMERGENCY_FIELD), since_ms, key)
 
 
 class MediaMover(Mover, CallObserver):

@@ -9,6 +9,7 @@ from hashlib import blake2b
 from typing import Final
 
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
 from proxy.dialog.feature_state.bridge import STEP_REQUESTING_SDP_OFFER
 from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
 from proxy.dialog.feature_state.recording import RecordingState, load_recording, put_recording
@@ -154,7 +155,7 @@ class RecordedCall:
     @property
     def is_emergency(self) -> bool:
         """True if either of the calls is an emergency call."""
-        return any(call.emergency_mark for call in self.calls)
+        return any(call.get(EMERGENCY_FIELD) for call in self.calls)
 
     def _list_sdps(self) -> list[bytes]:
         sessions = [self.session, *map(load_media_session, self.calls[1:])]

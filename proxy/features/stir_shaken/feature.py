@@ -183,7 +183,7 @@ class StirShakenCallState(TimerOwner):
         level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
         if self.signed_origid:
             level, origid = self.attestation_level, self.signed_origid
-        fields = {
+        fields: dict[bytes, bytes] = {
             ATTEST_FIELD: level.encode(),
             ORIGID_FIELD: origid.encode(),
             VERSTAT_FIELD: b"" if verdict is None else verdict.verstat.encode(),

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.encoding.optional_fields import EMERGENCY_FIELD
 from proxy.dialog.encoding.record_checks import is_valid_dialog_record
 from proxy.dialog.view import DialogView, Party
 from proxy.errors import CorruptRecord
@@ -87,5 +88,5 @@ def _scan_flows(table: SharedHashTable) -> Iterator[list[tuple[bytes, bytes]]]:
 
 def _list_parties(records: list[tuple[bytes, bytes]], is_emergency: bool) -> Iterator[Party]:
     for call in (DialogView(key, payload) for key, payload in records if is_valid_dialog_record(payload)):
-        if call.is_live and bool(call.emergency_mark) == is_emergency:
+        if call.is_live and call.get(EMERGENCY_FIELD) == is_emergency:
             yield from (call.caller, *call.callees)
