@@ -54,7 +54,7 @@ _BROKEN_SETTINGS = (  # (old text, new text)
     (f"capacity = {LOCATION_CAPACITY}", "capacity = 77"),  # requires a restart
 )
 _BROKEN_POLICIES = (
-    "def on_request(",
+    "def route(",
     "1 / 0\n",
     "import os\nos._exit(3)\n",
     "import os\nos.kill(os.getpid(), 9)\n",

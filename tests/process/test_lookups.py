@@ -144,6 +144,7 @@ import sipherd
 @sipherd.on_request("OPTIONS")
 async def ask(request):
     result = await request.http_get("https://a:b@localhost:WEB/headers", 20, headers={"authorization": "Bearer x"})
+    assert result.ok or result.is_unreachable
     request.reply(200, result.failure or result.body.decode(), {"Warning": result.failure})
 """
 

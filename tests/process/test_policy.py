@@ -55,7 +55,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> Non
             phones[number % 8].send_options("known", str(number))
             assert phones[number % 8].is_answered(str(number), WAIT_TIMEOUT_S), number
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
-    assert "in on_request" in server.log  # the stack dump shows where it hung
+    assert "in route" in server.log  # the stack dump shows where it hung
     assert server.poll_exit_status() is None
 
 
@@ -64,7 +64,7 @@ def test_policy_with_unawaited_authorize_does_not_start(make_server: ServerFacto
     script = server.directory / "policy.py"
     script.write_text(f"{EVERY_REQUEST}    if request.authorize():\n        request.save()\n")
     assert server.launch().wait() == 1
-    assert f"{script}:2: request.authorize() is never awaited" in server.log
+    assert f"{script}:4: request.authorize() is never awaited" in server.log
 
 
 def test_start_rejects_every_error_that_check_reports(make_server: ServerFactory) -> None:
@@ -76,6 +76,12 @@ def test_start_rejects_every_error_that_check_reports(make_server: ServerFactory
     )
     assert server.launch().wait() == 1
     assert [line for line in (2, 4, 5) if f"{script}:{line}: " not in server.log] == []
+
+
+def test_start_rejects_a_policy_of_the_first_api(make_server: ServerFactory) -> None:
+    server = make_server(SETTINGS, "sip", "async def on_request(request):\n    request.relay()\n")
+    assert server.launch().wait() == 1
+    assert "Porting a policy of the first API" in server.log
 
 
 def busy(server: Server) -> bool:
@@ -109,7 +115,7 @@ def test_slow_policy_is_logged_with_its_stack(make_server: ServerFactory, tmp_pa
     before = server.workers()
     with OptionsPhone(server) as phone:
         phone.send_options("labour", "1")
-        wait_for(lambda: "process is slow" in server.log and "in on_request" in server.log)
+        wait_for(lambda: "process is slow" in server.log and "in route" in server.log)
         enough.touch()
         assert phone.is_answered("1", WAIT_TIMEOUT_S)
     assert server.workers() == before

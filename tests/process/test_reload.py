@@ -143,7 +143,8 @@ def test_invalid_settings_are_rejected_with_reason(shared_server, case, reason):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("def on_request(", "not valid Python"),
+        ("def route(", "not valid Python"),
+        ("async def on_request(request): pass", "Porting a policy of the first API"),
         ("1 / 0", "ZeroDivisionError"),
         ("import sys\nsys.exit(3)", "SystemExit"),
         ("import os\nos._exit(3)", "exit status 3"),

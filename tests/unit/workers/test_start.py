@@ -79,6 +79,7 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     (left / "of one that was killed").mkdir(parents=True)
     assert output(REPLYING_POLICY) == f'{{"version":"{VERSION}"}}\n'
     assert "is never awaited" in output(f"{EVERY_REQUEST}    request.authorize()")
+    assert "Porting a policy of the first API" in output("async def on_request(request): pass")
     assert "self_test" in output(REPLYING_POLICY + "def self_test(): 1 / 0")
     assert "this version has no " in output(REPLYING_POLICY, lambda kinds: kinds[1:])
     assert "workers.none" in output(REPLYING_POLICY, lambda kinds: [*kinds, ChildProcessSpec("a", "workers.none")])
