@@ -119,6 +119,8 @@ def _redirect_standard_streams(paths: list[str]) -> None:
 def _run_python_command(argv: list[str]) -> int:
     """Run `python <argv>` inside this process: `-m sipherd` (the sipherd command), `-c CODE` or a script."""
     sys.orig_argv = [sys.executable, *argv]
+    if argv[0] == "-P":  # nothing is added to sys.path here anyway
+        argv = argv[1:]
     if argv[:2] == ["-m", "sipherd"]:
         from sipherd import cli
 
