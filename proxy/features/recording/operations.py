@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_POLICY

@@ -21,6 +21,7 @@ import orjson
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
+from proxy.core.default_checks import DefaultChecks
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_RECORDED
 from proxy.features.dialog_tracking.failover.takeover_scan import TakeoverScan
@@ -214,6 +215,7 @@ class RecordingOffice(Office):
         sets = {"recorders": {"order": "listed", "members": members}, "others": {"members": {"third": uris[-1]}}}
         sets["recorders"] |= self._set_options
         self.gateways = FakeGateways(self.world, sets, {})
+        self.world.worker.features[DefaultChecks] = DefaultChecks()  # with which recorders are not trusted
 
     def restart_worker(self) -> None:
         super().restart_worker()
