@@ -24,7 +24,7 @@ cdef class StreamConnection(TimerOwner):
     cdef public int state
     cdef public TlsLayer tls_layer
     cdef public object websocket_upgrade_handler
-    cdef public object websocket_reader
+    cdef public object websocket
     cdef readonly SipStreamFramer framer
     cdef public bytes input_buffer, handshake_failure_cause
     cdef public bint is_queued_for_handshake_step

@@ -6,13 +6,12 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import BadMessage
 from proxy.sip.address import Address
-from proxy.streams import websocket
 from proxy.streams.framing import KEEPALIVE_PING, SipStreamFramer
-from proxy.streams.websocket import WebSocketFrameReader
 from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from workers.streams.tls import TlsLayer
+    from workers.streams.websocket_framing import WebSocketFraming
     from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 # Connection states. The handshakes come in this order, and most connections skip some.
@@ -57,7 +56,7 @@ class StreamConnection(TimerOwner):
         self.state = STATE_OPEN
         self.tls_layer: TlsLayer | None = None
         self.websocket_upgrade_handler: WebSocketUpgrade | None = None
-        self.websocket_reader: WebSocketFrameReader | None = None
+        self.websocket: WebSocketFraming | None = None
         self.framer = SipStreamFramer()
         self.input_buffer = b""  # received but not yet processed
         self.is_queued_for_handshake_step = False  # queued for handshake processing
@@ -92,17 +91,9 @@ class StreamConnection(TimerOwner):
         A keepalive appears in the result as the constant PING. If the input is not SIP,
         `framing_error` returns the error afterwards.
         """
-        if self.websocket_reader is None:
+        if self.websocket is None:
             return self.framer.feed(data)
-        messages = []
-        for code, payload in self.websocket_reader.feed(data):
-            if code in (websocket.OPCODE_TEXT, websocket.OPCODE_BINARY):
-                messages.append(payload if payload.strip(b"\r\n\0") else KEEPALIVE_PING)
-            elif code == websocket.OPCODE_PING:
-                self.queue_bytes(websocket.build_frame(websocket.OPCODE_PONG, payload))
-            elif code == websocket.OPCODE_CLOSE:
-                self.queue_bytes(websocket.build_frame(websocket.OPCODE_CLOSE, payload[:2]))
-        return messages
+        return [message if message.strip(b"\r\n\0") else KEEPALIVE_PING for message in self.websocket.feed(data)]
 
     def track_ringing_call(self, branch: bytes, deadline: float) -> None:
         """Record a call as ringing on this connection until its final response or `deadline`."""
@@ -139,30 +130,30 @@ class StreamConnection(TimerOwner):
         """
         if self.state != STATE_OPEN or self.bytes_awaiting_writable_socket:
             return b""
-        if self.websocket_reader is not None and self.websocket_reader.close_code != websocket.CLOSE_NORMAL:
-            reason = self.websocket_reader.close_code or websocket.CLOSE_GOING_AWAY
-            self.queue_bytes(websocket.build_frame(websocket.OPCODE_CLOSE, reason.to_bytes(2, "big")))
+        if self.websocket is not None:
+            self.websocket.send_close()
         output = self.take_output()
         return output if self.tls_layer is None else output + self.tls_layer.build_close_notify_alert()
 
     def framing_error(self) -> BadMessage | None:
         """Return the framing error that prevents further reading, or None."""
-        if self.websocket_reader is not None and self.websocket_reader.close_code:
-            return BadMessage(f"WebSocket closed with {self.websocket_reader.close_code}")
+        if self.websocket is not None and self.websocket.close_code:
+            return BadMessage(f"WebSocket closed with {self.websocket.close_code}")
         return self.framer.error
 
     def partial_message_bytes(self) -> int:
         """Return the number of buffered bytes of an incomplete message."""
-        if self.websocket_reader is not None:
-            return self.websocket_reader.buffered_bytes
+        if self.websocket is not None:
+            return self.websocket.buffered_bytes
         partial = self.framer.partial_message
         return 0 if partial is None else len(partial)
 
     def queue_message(self, message: bytes) -> None:
         """Queue a SIP message for writing, in a WebSocket frame if needed."""
-        if self.websocket_reader is not None:
-            message = websocket.build_frame(websocket.choose_frame_opcode(message), message)
-        self.queue_bytes(message)
+        if self.websocket is None:
+            self.queue_bytes(message)
+        else:
+            self.websocket.send_message(message)
 
     def queue_bytes(self, data: bytes) -> None:
         """Queue bytes, without WebSocket framing, to be written to this connection at the end of
@@ -192,7 +183,9 @@ class StreamConnection(TimerOwner):
         """Free the buffers of a closed connection, which timers still reference for a while."""
         self.framer = SipStreamFramer()
         self.input_buffer = self.output = self.bytes_awaiting_writable_socket = b""
-        self.websocket_reader = self.websocket_upgrade_handler = None
+        if self.websocket is not None:
+            self.websocket.free()
+        self.websocket = self.websocket_upgrade_handler = None
         self.tls_layer = None
         self.output_chunks_after_first = None
 

@@ -27,7 +27,6 @@ from proxy.sip.stun import stun_binding_response
 from proxy.streams.admission import ConnectionAdmission
 from proxy.streams.framing import KEEPALIVE_PING
 from proxy.streams.header_scan import ensure_content_length, is_response, scan_headers, scan_transaction_key
-from proxy.streams.websocket import CLOSE_NORMAL
 from workers.streams.connection import CRLF_KEEPALIVE_PONG, STATE_CLOSED, STATE_CONNECTING, STATE_OPEN, StreamConnection
 from workers.streams.open_connections import (
     HANDSHAKE_STALLED_AFTER_S,
@@ -270,7 +269,7 @@ class ConnectionEventLoop(OpenConnections):
         """Split a connection's decrypted input into SIP messages and pass them to the workers."""
         offset = 0
         size = len(data)
-        while offset < size and connection.websocket_reader is None:
+        while offset < size and connection.websocket is None:
             message = connection.framer.extract_complete_message(data, offset)
             if message is None:
                 break
@@ -342,7 +341,7 @@ class ConnectionEventLoop(OpenConnections):
         )
         if response:
             connection.queue_message(response)
-        if connection.websocket_reader is None or connection.websocket_reader.close_code != CLOSE_NORMAL:
+        if connection.websocket is None or not connection.websocket.is_closed_by_client:
             self.counters.add(counter_ids.CONNECTIONS_CLOSED_FOR_BAD_SIP, 1)
             is_sip = response or connection.has_received_message
             connection.handshake_failure_cause = causes.INVALID_REQUEST if is_sip else causes.WRONG_TRANSPORT
@@ -579,9 +578,9 @@ class ConnectionEventLoop(OpenConnections):
         if idle_s >= timeout_s and not is_used and not connection.has_established_call(now):
             self.close(connection, "idle")
             return
-        if connection.websocket_reader is not None:
+        if connection.websocket is not None:
             # browser scripts cannot ping, and HTTP proxies close idle connections
-            self.connection_handshaker.send_websocket_ping(connection)
+            connection.websocket.send_ping()
             self.pending_writes.append(connection)
         self.idle_check_timers.start(now + IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER_ID)
 

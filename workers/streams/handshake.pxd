@@ -23,4 +23,3 @@ cdef class ConnectionHandshaker:
     @cython.locals(source=Address, names=tuple, name=bytes)
     cdef _store_peer_certificate_names(self, StreamConnection connection, TlsLayer tls)
     cdef bytes _continue_websocket_upgrade(self, StreamConnection connection, bytes data)
-    cpdef send_websocket_ping(self, StreamConnection connection)

@@ -10,9 +10,7 @@ from proxy.limits import causes
 from proxy.limits.source_keys import TrustedNetworks, source_key_from_sockaddr
 from proxy.sip.address import address_with_transport, parse_address
 from proxy.sip.browsers import mark_as_browser
-from proxy.streams import websocket
 from proxy.streams.proxy_protocol import ProxyHeaderError, parse_proxy_header
-from proxy.streams.websocket import WebSocketFrameReader
 from workers.streams.connection import (
     STATE_AWAITING_PROXY_PROTOCOL_HEADER,
     STATE_OPEN,
@@ -151,7 +149,9 @@ class ConnectionHandshaker:
         if upgrade.has_origin:
             connection.peer_address = mark_as_browser(connection.peer_address)
         connection.websocket_upgrade_handler = None
-        connection.websocket_reader = WebSocketFrameReader()
+        from workers.streams.websocket_framing import WebSocketFraming  # only if WebSocket is used
+
+        connection.websocket = WebSocketFraming(connection)
         return upgrade.trailing_data
 
     def _apply_forwarded_for(self, connection: StreamConnection, upgrade: WebSocketUpgrade) -> bool:
@@ -176,7 +176,3 @@ class ConnectionHandshaker:
             except BadMessage as error:
                 return upgrade.reject(error.status)
         return True
-
-    def send_websocket_ping(self, connection: StreamConnection) -> None:
-        """Queue a WebSocket ping to check the browser and keep HTTP proxies from timing out."""
-        connection.queue_bytes(websocket.build_frame(websocket.OPCODE_PING, b""))

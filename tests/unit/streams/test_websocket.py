@@ -1,29 +1,34 @@
-"""WebSocket framing, checked against wsproto, a full implementation of RFC 6455."""
+"""WebSocket framing, checked against wsproto, another implementation of RFC 6455."""
 
 from __future__ import annotations
 
 import random
+import tracemalloc
 from itertools import pairwise
 
 import pytest
 from wsproto.connection import Connection, ConnectionType
-from wsproto.events import BytesMessage, CloseConnection, Message, Ping, Pong, TextMessage
+from wsproto.events import BytesMessage, CloseConnection, Ping, Pong, TextMessage
 
 from proxy.limits.bounds import MAX_DATAGRAM_BYTES
-from proxy.streams.websocket import (
-    CLOSE_MESSAGE_TOO_BIG,
-    CLOSE_PROTOCOL_ERROR,
-    OPCODE_BINARY,
-    OPCODE_CLOSE,
-    OPCODE_PING,
-    OPCODE_PONG,
-    OPCODE_TEXT,
-    WebSocketFrameReader,
-    build_frame,
-    choose_frame_opcode,
-)
+from workers.streams.websocket_framing import WebSocketFraming
 
+CLOSE_PROTOCOL_ERROR, CLOSE_MESSAGE_TOO_BIG = 1002, 1009
 SIZES = [0, 1, 125, 126, 127, 400, 65_535]
+
+
+class Server:
+    """The framing under test, and what a client reads from it."""
+
+    def __init__(self):
+        self.framing, self._peer = WebSocketFraming(self), client()
+        self.feed = self.framing.feed
+
+    def queue_bytes(self, data):
+        self._peer.receive_data(data)
+
+    def sent(self):
+        return list(self._peer.events())
 
 
 def client() -> Connection:
@@ -40,7 +45,7 @@ def split(data: bytes, rng: random.Random) -> list[bytes]:
 def test_fragmented_client_messages_are_reassembled(size):
     rng = random.Random(size)
     for _ in range(20):
-        reader, peer = WebSocketFrameReader(), client()
+        reader, peer = Server(), client()
         payload = rng.randbytes(size)
         stream = b""
         pieces = split(payload, rng)
@@ -49,35 +54,32 @@ def test_fragmented_client_messages_are_reassembled(size):
             stream += peer.send(Pong(b"in between"))
         stream += peer.send(BytesMessage(pieces[-1]))
         messages = [message for part in split(stream, rng) for message in reader.feed(part)]
-        assert reader.close_code == 0
-        assert messages == [(OPCODE_PONG, b"in between")] * (len(pieces) - 1) + [(OPCODE_BINARY, payload)]
+        assert (messages, reader.framing.close_code) == ([payload], 0)
 
 
-def test_ping_size_extremes_and_non_minimal_length_encoding():
-    pings = [(OPCODE_PING, bytes(size)) for size in (1, 125)]
-    data = b"".join(client().send(Ping(payload)) for _, payload in pings)
-    data += b"\x81\xff" + (258).to_bytes(8, "big") + b"\0\0\0\0" + b"x" * 258
-    assert WebSocketFrameReader().feed(data) == [*pings, (OPCODE_TEXT, b"x" * 258)]
+def test_pings_get_pongs():
+    server = Server()
+    assert server.feed(b"".join(client().send(Ping(bytes(size))) for size in (1, 125))) == []
+    assert server.sent() == [Pong(bytes(1)), Pong(bytes(125))]
 
 
 def test_only_valid_utf8_is_sent_as_text():
-    kinds = [choose_frame_opcode(payload) for payload in (b"", b"Bob", "Böb".encode(), b"B\xf6b")]
-    assert kinds == [OPCODE_TEXT, OPCODE_TEXT, OPCODE_TEXT, OPCODE_BINARY]
+    server = Server()
+    for message in (b"Bob", "Böb".encode(), b"B\xf6b"):
+        server.framing.send_message(message)
+    assert server.sent() == [TextMessage("Bob"), TextMessage("Böb"), BytesMessage(b"B\xf6b")]
 
 
-@pytest.mark.parametrize("size", [*SIZES, 65_536])
-def test_wsproto_accepts_our_frames(size):
-    peer = client()
-    peer.receive_data(
-        build_frame(OPCODE_TEXT, b"x" * size)
-        + build_frame(OPCODE_PING, b"ping")
-        + build_frame(OPCODE_CLOSE, b"\x03\xe8")
-    )
-    events = list(peer.events())
-    text = "".join(event.data for event in events if isinstance(event, TextMessage))
-    assert text == "x" * size
-    assert any(isinstance(event, Message) and event.message_finished for event in events)
-    assert [type(event) for event in events[-2:]] == [Ping, CloseConnection]
+@pytest.mark.parametrize("is_closed_by_client", [False, True])
+def test_nothing_is_sent_after_the_close_frame(is_closed_by_client):
+    server = Server()
+    if is_closed_by_client:
+        server.feed(client().send(CloseConnection(1000)))
+    server.framing.send_close()
+    server.framing.send_message(b"late")
+    server.framing.send_ping()
+    assert [event.code for event in server.sent()] == [1000 if is_closed_by_client else 1001]
+    assert server.framing.is_closed_by_client == is_closed_by_client
 
 
 @pytest.mark.parametrize(
@@ -101,30 +103,30 @@ def test_wsproto_accepts_our_frames(size):
 )
 def test_invalid_client_frames_are_rejected(data, fault):
     for pieces in ([data], [data[i : i + 1] for i in range(len(data))]):
-        reader = WebSocketFrameReader()
+        reader = Server()
         assert [message for piece in pieces for message in reader.feed(piece)] == []
-        assert reader.close_code == fault
+        assert [event.code for event in reader.sent()] == [reader.framing.close_code] == [fault]
 
 
 def test_fragmented_message_has_the_same_size_limit():
-    reader = WebSocketFrameReader()
+    reader = Server().framing
     first = b"\x02\xfe\xff\xff\0\0\0\0" + bytes(MAX_DATAGRAM_BYTES)
     for _ in range(2):
-        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [(OPCODE_BINARY, bytes(MAX_DATAGRAM_BYTES))]
+        assert reader.feed(first + b"\x80\x80\0\0\0\0") == [bytes(MAX_DATAGRAM_BYTES)]
     reader.feed(first)
     assert reader.buffered_bytes == MAX_DATAGRAM_BYTES
-    reader.feed(b"\x80\x81\0")
-    assert reader.buffered_bytes == MAX_DATAGRAM_BYTES + 3
-    reader.feed(b"\0\0\0x")
+    reader.feed(b"\x80\x81\0\0\0\0x")
     assert reader.close_code == CLOSE_MESSAGE_TOO_BIG
 
 
-def test_endless_empty_fragments_are_rejected():
-    """Each fragment uses memory although its length is zero."""
-    reader, peer = WebSocketFrameReader(), client()
-    first = peer.send(BytesMessage(b"", message_finished=False))
-    reader.feed(first)
-    piece = peer.send(BytesMessage(b"", message_finished=False))
-    for _ in range(MAX_DATAGRAM_BYTES // 1_000 + 2):
-        reader.feed(piece * 1_000)
-    assert reader.close_code == CLOSE_MESSAGE_TOO_BIG
+def test_empty_fragments_use_no_memory():
+    reader, peer = Server().framing, client()
+    reader.feed(peer.send(BytesMessage(b"", message_finished=False)))
+    pieces = peer.send(BytesMessage(b"", message_finished=False)) * 1_000
+    tracemalloc.start()
+    try:
+        for _ in range(5):
+            reader.feed(pieces)
+        assert tracemalloc.get_traced_memory()[0] < 5 * 1_000 * 8  # less than a pointer for each
+    finally:
+        tracemalloc.stop()

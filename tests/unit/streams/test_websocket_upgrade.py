@@ -77,9 +77,9 @@ def test_idle_websocket_is_pinged() -> None:
     ("frame", "expected"),
     [
         (b"\x89\x82\0\0\0\0hi", b"\x8a\x02hi"),  # a ping
-        (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x02\x0f\xa1"),  # a Close frame with a reason
+        (b"\x88\x85\0\0\0\0\x0f\xa1bye", b"\x88\x05\x0f\xa1bye"),  # a Close frame with a reason
         (b"\x82\x83\0\0\0\0\r\n\0", b"\x81\x02\r\n"),  # a keepalive in a binary frame
-        (b"\x81\x05hello", b"\x88\x02\x03\xea"),  # a protocol error: 1002
+        (b"\x81\x05hello", b"\x88\x13\x03\xeaincorrect masking"),  # a protocol error: 1002
     ],
 )
 def test_control_and_keepalive_frames_get_a_response(frame: bytes, expected: bytes) -> None:
