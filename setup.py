@@ -73,7 +73,7 @@ LIGHT_OPT_FLAGS = [
 ]
 FULL_OPT_FLAGS = ["-O2"]
 FULL_OPT_MODULES = {
-    *("bencode", "zlib_format"),
+    "bencode",
     *("bytes_builder", "grammar", "lines", "message", "patching", "scanner", "siphash", "values"),
     *("flow_token", "inbox", "matching", "process_table", "timers", "view"),
 }

@@ -1,5 +1,5 @@
 cimport cython
-from proxy.features.media.zlib_format cimport compress, decompress
+from proxy.features.media.compression cimport compress, decompress
 from proxy.shm.named_values cimport add_pair, find_pair_end
 from proxy.sip.address cimport Address
 from proxy.sip.bytes_builder cimport BytesBuilder

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 import cython
 
 from proxy.errors import CorruptRecord
+from proxy.features.media.compression import compress, decompress
 from proxy.features.media.profiles import MediaProfile, is_websocket
-from proxy.features.media.zlib_format import compress, decompress
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP, MAX_SDP_BYTES_PER_CALL
 from proxy.shm.named_values import add_pair, find_pair_end
 from proxy.sip.address import Address

@@ -7,13 +7,13 @@ from random import Random
 
 import pytest
 
+from proxy.features.media.compression import MAX_UNCOMPRESSED_BYTES
 from proxy.features.media.session import (
     Link,
     MediaSession,
     PartySdp,
     decode_media_session,
 )
-from proxy.features.media.zlib_format import MAX_UNCOMPRESSED_BYTES
 from proxy.limits.bounds import MAX_MEDIA_RECORD_BYTES, MAX_PARTIES_WITH_STORED_SDP
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.address import parse_address
