@@ -21,10 +21,7 @@ _COMPILE_FLAGS: Final = [
     "-DCYTHON_USE_FREELISTS=0",  # a reused object would hide a use after free
     "--param=asan-instrumentation-with-call-threshold=0",  # calls compile faster than inline checks
 ]
-_EXCLUDED: Final = {
-    Path("proxy/shared_code.pyx"),  # each module has its own utility code
-    Path("workers/system/allocator.pyx"),  # it would hide objects from AddressSanitizer
-}
+_EXCLUDED: Final = {Path("proxy/shared_code.pyx")}  # each module has its own utility code
 
 
 def _extension(source: Path) -> Extension:

@@ -16,7 +16,6 @@ from typing import Final
 
 from loadtests.nodes.node_benchmark import NodeBenchmark
 from loadtests.nodes.worker_benchmark import SDP, ValgrindInstructionCounter, build_response
-from workers.system import allocator
 from workers.udp.nat_pinger import TICK_INTERVAL_S, NatPinger
 
 OPERATIONS: Final = ("call", "ping", "keepalive")
@@ -127,7 +126,6 @@ def main(*operations: str) -> int:
     """Run each operation in a process of its own, which prints its PID and the number of wake-ups."""
     gc.disable()
     secrets.randbits = random.Random(0).getrandbits  # a table's hash seed decides which tick sends the keepalive
-    allocator.install_object_allocator()
     with tempfile.TemporaryDirectory() as directory:
         for operation in operations:
             if not (pid := os.fork()):

@@ -45,7 +45,6 @@ from workers.settings.value_types import Endpoint, SettingsSection
 from workers.streams import event_loop
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.worker_dispatch import WorkerDispatcher
-from workers.system import allocator
 from workers.system.stream_listeners import StreamListener, open_listening_socket
 from workers.udp import event_loop as worker_loop
 from workers.udp.stream_sender import StreamSender
@@ -215,7 +214,6 @@ def run_batches(benchmark: TcpTlsBenchmark, mode: str, batch_count: int) -> None
 
 def _count_instructions(operation: str, batch_size: int, batch_count: int) -> None:
     """Set up and run one benchmark operation, such as a TCP call, while Valgrind counts its instructions."""
-    allocator.install_object_allocator()
     transport, _, mode = operation.partition("-")
     with tempfile.TemporaryDirectory() as name:
         if operation == MOVED_CALL_OPERATION:

@@ -1,9 +1,8 @@
-"""Count what single messages touch: objects, cache lines, table writes, wake-ups and system calls.
+"""Count what single messages touch: cache lines, table writes, wake-ups and system calls.
 
 At an everyday rate a worker sleeps between messages, and loses its CPU caches. Its time then depends on the distinct
 cache lines that each wake-up touches, more than on the instructions. Valgrind counts them as the misses of a large
-cache that is emptied before each wake-up. Objects are the blocks taken from the allocator, so tuples and lists that
-Python reuses are not among them. Requires Debian's valgrind package.
+cache that is emptied before each wake-up. Requires Debian's valgrind package.
 
     python -m loadtests.speed.footprint --only ping --top 40
 """
@@ -28,7 +27,6 @@ _VALGRIND_COMMAND: Final = (
     *("--collect-systime=yes", "--cache-sim=yes", "--I1=32768,8,64", "--D1=32768,8,64", "--LL=16777216,16,64"),
 )
 _FUNCTIONS_BY_COUNT: Final = {
-    "objects": "allocator_allocate",
     "encodings": "encode_with_new_version|MediaSession_encode",
     "writes": "SharedHashTable_commit",
 }

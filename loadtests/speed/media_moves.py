@@ -31,7 +31,6 @@ from loadtests.nodes.move_benchmark import MoveBenchmark
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from proxy.limits.counters import MEDIA_MOVES_COMPLETED, MEDIA_MOVES_WITHOUT_AUDIO
-from workers.system import allocator
 
 _GOAL: Final = 2.0
 _BATCH_SIZE: Final = 32
@@ -102,7 +101,6 @@ def _summarize_profile(profiler: cProfile.Profile, moves: int, lines: int) -> di
 def measure(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Alternate the batches; return the report, and True if all calls have moved and had audio."""
     gc.disable()  # as in every worker
-    allocator.install_object_allocator()
     with (
         Rtpengine(directory, options=("--log-level=3",)) as rtpengine,
         closing(_TimedMoves(directory, rtpengine)) as benchmark,

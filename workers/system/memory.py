@@ -1,6 +1,6 @@
 """Per-process memory limit, and returning memory to the system after a traffic flood.
 
-The allocator keeps memory as long as a small part of it is still in use. Without trimming, a worker
+malloc keeps memory as long as a small part of it is still in use. Without trimming, a worker
 flooded for a few seconds would stay at its peak size forever.
 """
 
@@ -11,14 +11,13 @@ import resource
 from collections.abc import Callable
 from typing import Final
 
-from workers.system import allocator
-
 _MIB: Final = 1 << 20
 MIN_PEAK_TRANSACTIONS_FOR_TRIM: Final = 5_000  # transactions, about 2 kB each
 # a flood is over when usage drops below a quarter of the peak
 _USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
 
-_malloc_trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)  # glibc
+# malloc_trim(3) of glibc. Its argument is the number of free bytes to keep.
+release_free_memory: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)
 
 
 def set_memory_limit(megabytes: int) -> None:
@@ -36,16 +35,6 @@ def private_bytes() -> int:
             return int(file.read(256).split()[5]) * resource.getpagesize()
     except OSError:
         return 0
-
-
-def release_free_memory(padding: int = 0) -> int:
-    """Return unused memory from the Python object allocator and from malloc to the operating system.
-
-    `padding` is the number of free bytes that malloc keeps at the top of the heap. The result is
-    that of malloc_trim(3).
-    """
-    allocator.release_unused_pages()
-    return _malloc_trim(padding)
 
 
 class MemoryTrimmer:

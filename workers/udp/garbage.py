@@ -26,7 +26,7 @@ _MAX_SLICE_TIME_S: Final = 0.003  # per tick
 MAX_TRANSACTIONS_WHEN_QUIET: Final = 1_000
 _GROWTH_BETWEEN_FULL_COLLECTIONS: Final = 1.25
 _RESERVE_BYTES: Final = 2 * _MIB  # for the last log line
-_MIN_FREE_BYTES: Final = 6 * _MIB  # the allocators request up to 2 MiB at a time
+_MIN_FREE_BYTES: Final = 6 * _MIB  # Python's allocator requests 1 MiB at a time
 _OUT_OF_MEMORY_MESSAGE: Final = (
     "the worker is out of memory: check what the policy stores, or raise [workers] memory_mb"
 )
@@ -88,7 +88,7 @@ class MemoryGuard:
         if not is_urgent and (can_wait or not is_useful):
             return
         gc.collect()
-        memory.release_free_memory()
+        memory.release_free_memory(0)
         used = self._used_after_collection = self._used_bytes()
         if self._is_exhausted(used, has_failed):
             raise OutOfMemory(_OUT_OF_MEMORY_MESSAGE)

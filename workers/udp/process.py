@@ -58,7 +58,7 @@ from workers.runtime.features import install_fixed_features
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
-from workers.system import allocator, memory, priority
+from workers.system import memory, priority
 from workers.system.clocks import wall_ms
 from workers.system.memory import MemoryTrimmer
 from workers.tables.location import create_process_local_location_table
@@ -649,10 +649,7 @@ def create_resolver(
 
 
 def tune_process_for_throughput(is_enabled: bool) -> None:
-    """Tune this process for throughput if `is_enabled`, by using batch scheduling (SCHED_BATCH) and
-    huge pages. Otherwise tune it for low latency, by turning both off.
-    """
-    allocator.set_huge_pages(is_enabled)
+    """Use batch scheduling (SCHED_BATCH) for throughput if `is_enabled`, and otherwise normal scheduling."""
     if is_enabled:
         priority.use_batch_scheduling()
     else:
@@ -662,7 +659,6 @@ def tune_process_for_throughput(is_enabled: bool) -> None:
 def run(process_context: ChildProcessContext) -> int:
     """Run a UDP worker process and return its exit code."""
     memory.set_memory_limit(process_context.config.workers.memory_mb)
-    allocator.install_object_allocator()
     collector = CycleCollector()  # before the policy is loaded, because its data may become garbage
     worker = UdpWorker(process_context, SystemPoller)
     if "logging" in sys.modules:  # otherwise the policy does not use it
