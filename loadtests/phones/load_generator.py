@@ -13,7 +13,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
 _PHONES_DIR = Path(__file__).parent
-_C_HEADER_FILES = (*sorted(_PHONES_DIR.glob("*.h")), _PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
+_C_HEADER_FILES = sorted(_PHONES_DIR.glob("*.h"))
 
 
 def compile_load_generator(name: str = "generator") -> Path:

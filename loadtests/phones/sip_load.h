@@ -3,6 +3,7 @@
 #include <arpa/inet.h>
 #include <errno.h>
 #include <netinet/in.h>
+#include <openssl/evp.h>
 #include <poll.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -11,8 +12,6 @@
 #include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
-
-#include "../../proxy/sip/hashes.h"
 
 enum { BATCH = 64, MAX_DATAGRAM = 4096 };
 
@@ -165,7 +164,17 @@ static inline struct text quoted(struct text value, const char *name) {
 
 /* Write the digest of `text` as a hex string of up to 64 characters. */
 static inline void digest_hex(const struct credentials *c, const char *text, char *hex) {
-    hex[hash_hex(c->is_sha256, (const unsigned char *)text, (int)strlen(text), (unsigned char *)hex)] = 0;
+    static __thread EVP_MD *hashes[2];
+    unsigned char raw[EVP_MAX_MD_SIZE];
+    unsigned size;
+
+    if (!hashes[c->is_sha256]) hashes[c->is_sha256] = EVP_MD_fetch(NULL, c->is_sha256 ? "SHA256" : "MD5", NULL);
+    EVP_Digest(text, strlen(text), raw, &size, hashes[c->is_sha256], NULL);
+    for (unsigned i = 0; i < size; i++) {
+        *hex++ = "0123456789abcdef"[raw[i] >> 4];
+        *hex++ = "0123456789abcdef"[raw[i] & 15];
+    }
+    *hex = 0;
 }
 
 /* Store the challenge of a 401 or 407, preferring SHA-256 to MD5. Return 0 if it has none. */

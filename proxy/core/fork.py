@@ -151,7 +151,7 @@ class Fork(ResponseContext):
         self.settle(now)
 
     def forward_to_target(self, target: Target, now: float) -> None:
-        """Forward the request to a single target; a fast path for `start`."""
+        """Forward the request to a single target, without the groups and lists of `start`."""
         breadth = self.forwarding.max_breadth()
         if breadth <= self.open_branch_count:
             self._fail_max_breadth_exceeded(target, now)
@@ -419,7 +419,7 @@ class Fork(ResponseContext):
         if message.status >= 200 and branch.state != FINAL_RESPONSE_RECEIVED:
             self.close_branch(branch, 502, None, now)
 
-    def on_provisional_response(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
+    def on_provisional_response(self, branch: Branch, status: int, message: Message, now: float) -> None:
         """Handle a provisional response: forward it, reset timer C, send any pending CANCEL."""
         if branch.state == FINAL_RESPONSE_RECEIVED:
             return
@@ -435,7 +435,7 @@ class Fork(ResponseContext):
         if branch.is_cancel_pending:
             self._cancel_branch(branch, now)
 
-    def on_2xx(self, branch: Branch, status: int, message: Message | None, now: float) -> None:
+    def on_2xx(self, branch: Branch, status: int, message: Message, now: float) -> None:
         """Forward a 2xx upstream (every one for an INVITE) and cancel the other branches."""
         is_first = self.final_status == 0
         if is_first or self.is_invite:

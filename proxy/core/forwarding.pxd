@@ -24,7 +24,6 @@ from proxy.sip.headers cimport Via, contact_uri
 from proxy.sip.message cimport Message
 from proxy.sip.patching cimport build_forwarded_request, top_via_with_received
 from proxy.sip.uri cimport Uri, parse_uri
-from proxy.sip.fast_request cimport build_forwarded_request_fast
 
 cdef int _DEFAULT_MAX_FORWARDS
 cdef int _DEFAULT_MAX_BREADTH
@@ -83,7 +82,6 @@ cdef class ForwardingState:
     cpdef rewrite_from_to_or_call_id(self, int header_id, bytes value)
     cpdef set_request_uri(self, bytes uri)
     cpdef replace_route(self, bytes request_uri, list routes)
-    cdef remove_single_route_header(self, bytes dialog_id, bytes flow_tokens)
     cpdef bytes nat_address_from_flow_token(self, bytes contact)
     @cython.locals(message=Message, index=int, nat_address=bytes, contact=bytes)
     cpdef fix_contact_after_nat_change(self)

@@ -50,7 +50,6 @@ from proxy.sip.patching import build_forwarded_request, top_via_with_received
 from proxy.sip.uri import Uri, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.fast_request_pure import build_forwarded_request_fast
     from proxy.sip.grammar import contains_text
 
 _DEFAULT_MAX_FORWARDS = 70
@@ -161,17 +160,6 @@ class ForwardingState:
         self.request_uri, self.remaining_routes = request_uri, routes
         self.drops_last_route_value = True  # makes `build_branch_request` write a new Route header
         self.loop_hash = -1
-
-    def remove_single_route_header(self, dialog_id: bytes, flow_tokens: bytes) -> None:
-        """Mark the request's only Route value for removal, because it is this server's own.
-
-        `dialog_id` and `flow_tokens` are the dialog ID and the flow tokens that the entry carries.
-        """
-        self.own_route_count = 1
-        self.outgoing_listener = self.listener
-        self.remaining_routes = _NO_ROUTES
-        self.dialog_id = dialog_id
-        self.flow_tokens = flow_tokens
 
     def nat_address_from_flow_token(self, contact: bytes) -> bytes:
         """Return the real (NAT) address of the party to which an in-dialog request is going.
@@ -395,10 +383,6 @@ class ForwardingState:
                 local_hostport = identity.contact_address(listener, target.our_name)
                 contact = replace_host_in_contact(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
-        if not edits:
-            datagram = build_forwarded_request_fast(message, request_uri, via, top_via, hops, drop_count, lines, branch)
-            if datagram is not None:
-                return datagram
         return build_forwarded_request(message, request_uri, via, top_via, hops, drop_count, lines, edits, branch)
 
     def _set_max_breadth(

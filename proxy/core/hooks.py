@@ -263,7 +263,7 @@ class ForkObserver:
         This is called before the new INVITE or the CANCEL is sent.
         """
 
-    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message, branch: Branch) -> None:
         """Handle a 1xx or 2xx response that was forwarded upstream. `message` is None if the fast
         path forwarded the response without parsing it.
         """

@@ -6,19 +6,17 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.probes cimport PendingProbes
 from proxy.core.overload cimport reject_if_overloaded
 from proxy.core.stateless cimport (
-    forward_ack_fast,
     handle_unmatched_ack,
     handle_unmatched_response,
     forward_unmatched_cancel,
 )
-from proxy.core.fast_response cimport may_use_response_fast_path, forward_response_fast
 from proxy.sip.address cimport Address, address_from_sockaddr
 from proxy.sip.message cimport Message, parse
 from proxy.sip.patching cimport reason_header_lines
 from proxy.sip.scanner cimport classify_datagram
 from proxy.transaction.layer cimport Transaction, TransactionLayer
 
-cdef object _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
+cdef object _POSSIBLE_PROBE_RESPONSE
 cdef int ABSORBED_BY_TRANSACTION, MESSAGES_WITH_BAD_HEADER, MESSAGES_WITH_BAD_URI, DROPPED_MALFORMED
 cdef int REQUESTS_DROPPED
 cdef int MALFORMED_RESPONSES

@@ -20,7 +20,6 @@ from proxy.core.policy_acks import UnmatchedAckDispatcher
 from proxy.core.probes import PendingProbes
 from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.core.stateless import (
-    forward_ack_fast,
     forward_ack_without_policy,
     forward_unmatched_cancel,
     handle_unmatched_ack,
@@ -58,17 +57,6 @@ from proxy.sip.stun import stun_binding_response
 from proxy.transaction.layer import Transaction
 from proxy.transaction.states import TransactionMatchResult
 
-if not cython.compiled:
-
-    def may_use_response_fast_path(worker: WorkerContext, data: bytes, listener: int) -> bool:
-        """Return False: the response fast path exists only in compiled builds."""
-        return False
-
-    def forward_response_fast(worker: WorkerContext, data: bytes, listener: int) -> bool:
-        """Return False: without the compiled fast path, no response is forwarded by it."""
-        return False
-
-
 # by `may_rewrite_from_header`
 _ACK_FORWARDERS = {flag: partial(forward_ack_without_policy, flag) for flag in (False, True)}
 ABSORBED_BY_TRANSACTION = int(TransactionMatchResult.ABSORBED_BY_TRANSACTION)
@@ -79,8 +67,8 @@ _RESPONSE_WITHOUT_TRANSACTION = int(TransactionMatchResult.STRAY_RESPONSE)
 DATAGRAM_KIND_SIP = scanner.DATAGRAM_KIND_SIP
 DATAGRAM_KIND_STUN = scanner.DATAGRAM_KIND_STUN
 MAX_TRACEBACK_CHARACTERS = 2_500
-# placeholder for a response that the fast path may forward without parsing
-_RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH = object()
+# placeholder for a 200 that needs no parsing if it responds to a probe
+_POSSIBLE_PROBE_RESPONSE = object()
 # messages parsed together before any is handled (see ARCHITECTURE.md)
 _MESSAGES_PER_PARSE_BATCH = 32
 
@@ -116,15 +104,13 @@ class ProxyCore:
         while start < len(batch):
             part = batch[start : start + _MESSAGES_PER_PARSE_BATCH]
             messages = [
-                _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH
-                if may_use_response_fast_path(self.worker, data, listener) or self.probes.may_match(data)
-                else _parse_datagram(listener, data)
+                _POSSIBLE_PROBE_RESPONSE if self.probes.may_match(data) else _parse_datagram(listener, data)
                 for listener, _, _, data in part
             ]
             response_mask = 0  # bitmask of the datagrams that are responses
             for index in range(len(messages)):
                 parsed = messages[index]
-                if parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
+                if parsed is _POSSIBLE_PROBE_RESPONSE:
                     response_mask |= 1 << index
                 elif isinstance(parsed, Message):
                     message = parsed
@@ -160,7 +146,7 @@ class ProxyCore:
         try:
             if listener == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._dispatch_internal_message(data)
-            elif parsed is _RESPONSE_LEFT_UNPARSED_FOR_FAST_PATH:
+            elif parsed is _POSSIBLE_PROBE_RESPONSE:
                 if not self.probes.receive_unparsed(data):
                     self.receive(data, address_from_sockaddr(sockaddr), listener)
             else:
@@ -189,11 +175,8 @@ class ProxyCore:
             handler(data[1:])
 
     def receive(self, data: bytes, source: Address, listener: int) -> None:
-        """Handle one datagram from the network. A response is forwarded by the compiled fast path
-        if possible. Anything else is parsed and dispatched.
-        """
-        if not forward_response_fast(self.worker, data, listener):
-            self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
+        """Parse and dispatch one datagram from the network."""
+        self._dispatch_parsed_message(_parse_datagram(listener, data), data, source, listener)
 
     def replay_request(self, data: bytes, source: Address, listener: int) -> None:
         """Handle a stored request again. It is not counted, because a node infers from that count that it is online."""
@@ -280,8 +263,7 @@ class ProxyCore:
             if message.method != "ACK":  # the ACK for a non-2xx is not a retransmission
                 worker.counters.add(RETRANSMISSIONS_ABSORBED, 1)
         elif match == _ACK_WITHOUT_TRANSACTION:
-            if self.ack_router is not None or not forward_ack_fast(worker, message, source, listener):
-                self._receive_unmatched_ack(make_proxy_request(worker, message, source, listener))
+            self._receive_unmatched_ack(make_proxy_request(worker, message, source, listener))
         elif message.data[message.start] == ord("C") and message.method == "CANCEL":
             self._receive_cancel(make_proxy_request(worker, message, source, listener))
         elif match == _REQUEST_FOR_NEW_TRANSACTION and not (

@@ -64,22 +64,22 @@ class ResponseContext(BranchEventHandler):
                 (message.first_header_index(CONTACT), rewrite_contact_with_nat_address(contact, nat_address)),
             )
 
-    def _forward_response(self, status: int, message: Message | None, branch: Branch, now: float) -> None:
+    def _forward_response(self, status: int, message: Message, branch: Branch, now: float) -> None:
         """Forward a branch's response upstream without our Via (RFC 3261 §16.7 steps 3 and 9)."""
         datagram = branch.forwarded_response
         branch.forwarded_response = b""
-        if self.response_rewriter is not None and message is not None:
+        if self.response_rewriter is not None:
             datagram = self.response_rewriter.rewrite_response(
                 message, branch.target, b"", branch.response_header_edits
             )
             if not datagram:
                 return
-        if self.hides_topology and message is not None:
+        if self.hides_topology:
             dialog = None if self.forwarding is None else self.forwarding.dialog
             datagram = get_topology_hiding_hooks(self.worker).rewrite_response(message, datagram, dialog)
         if status >= 200:
             self.final_status = status
-        if self.server_transaction.address.flow and 200 <= status < 300 and self.is_invite and message is not None:
+        if self.server_transaction.address.flow and 200 <= status < 300 and self.is_invite:
             self.server_transaction.set_destination_address(
                 follow_caller(self.worker, message, self.server_transaction.address)
             )

@@ -13,10 +13,10 @@ from proxy.core.rewritten_routes import is_position_of_own_route
 from proxy.core.signing.from_to_token import CALLER_CONTACT_TOKEN_PARAM
 from proxy.sip.header_ids import ROUTE
 from proxy.sip.headers import NameAddr, parse_routes
-from proxy.sip.uri import Uri, parse_uri
+from proxy.sip.uri import Uri, find_uri_param, parse_uri
 
 if not cython.compiled:
-    from proxy.sip.grammar import contains_text, find_byte, slice_bytes, slice_equals
+    from proxy.sip.grammar import contains_text, ranges_equal, slice_bytes, slice_equals
 
 _ROUTE_COOKIE_BYTES = 16
 
@@ -30,89 +30,71 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
     If a strict router has put this server's entry into the Request-URI, the real Request-URI is
     first restored from the last Route value.
     """
-    if try_remove_own_route_fast(forwarding_state):
-        return True
-    cookie_seen = False
+    values = forwarding_state.message.values(ROUTE)
+    routes: list[NameAddr] = parse_routes(values)
+    is_signed = len(routes) > 0 and _undo_strict_routing(forwarding_state, routes)
     did: bytes | None = None
-    routes: list[NameAddr] = parse_routes(forwarding_state.message.values(ROUTE))
-    identity = forwarding_state.worker.server_identity
-    request_uri = parse_uri(forwarding_state.request_uri)
-    if routes and _is_own_record_route(identity, request_uri) and not _is_bridged_uri(identity, request_uri, routes):
-        # a strict router put our Record-Route into the Request-URI and the target last
-        cookie_seen = _has_valid_route_signature(forwarding_state, request_uri)
-        forwarding_state.request_uri = routes.pop().uri
-        forwarding_state.drops_last_route_value = True
-    for route in routes[forwarding_state.own_route_count :]:
-        uri = parse_uri(route.uri)
-        # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
-        if uri.user and not uri.lr:
-            break
-        if not identity.is_ours(uri) and not (
-            contains_text(uri.params, b"k=")
-            and is_position_of_own_route(forwarding_state, routes)
-            and _has_valid_route_signature(forwarding_state, uri)
-        ):
-            break
-        # All our Record-Route entries are signed. An unsigned one that only names a local domain
-        # belongs to another proxy of that domain, such as an edge proxy.
-        if cookie_seen and not (uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)):
+    while forwarding_state.own_route_count < len(routes):
+        params, listener = _read_own_route(forwarding_state, routes, is_signed)
+        if params is None:
             break
         forwarding_state.own_route_count += 1
-        if not cookie_seen:
-            cookie_seen = _has_valid_route_signature(forwarding_state, uri)
-            did = did or uri.param(b"did")
-        if cookie_seen:
-            # the second of our two Record-Routes names the outgoing listener (RFC 5658)
-            forwarding_state.outgoing_listener = identity.listener_for_route_uri(uri, forwarding_state.listener)
-        if (
-            contains_text(uri.params, b"calle")
-            or contains_text(uri.params, b"names=")
-            or contains_text(uri.params, b"phone=")
-        ):
-            forwarding_state.flow_tokens += b";" + uri.params
-        # the second of two Path entries names the phone's listener
-        if contains_text(forwarding_state.flow_tokens, b";phone="):
-            forwarding_state.outgoing_listener = identity.listener_for_route_uri(uri, forwarding_state.listener)
-    if cookie_seen and contains_text(forwarding_state.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
+        if not is_signed:
+            is_signed = _has_valid_route_signature(forwarding_state, params)
+        if not is_signed and not did:
+            did = find_uri_param(params, b"did")
+        if contains_text(params, b"calle") or contains_text(params, b"names=") or contains_text(params, b"phone="):
+            forwarding_state.flow_tokens += b";" + params
+        # The second of our two Record-Route or Path entries names the outgoing listener (RFC 5658).
+        if is_signed or contains_text(forwarding_state.flow_tokens, b";phone="):
+            forwarding_state.outgoing_listener = listener
+    if values and not forwarding_state.drops_last_route_value:
+        forwarding_state.remaining_routes = values[forwarding_state.own_route_count :]
+    if is_signed and contains_text(forwarding_state.flow_tokens, CALLER_CONTACT_TOKEN_PARAM):
         forwarding_state.put_caller_contact_in_request_uri()
-    return cookie_seen or (
-        forwarding_state.own_route_count > 0 and _matches_tracked_dialog(forwarding_state, did or b"")
-    )
+    return is_signed or (forwarding_state.own_route_count > 0 and _matches_tracked_dialog(forwarding_state, did or b""))
 
 
-def try_remove_own_route_fast(forwarding_state: ForwardingState) -> bool:
-    """Remove this server's Route entry without parsing it (fast path); return True on success.
+def _undo_strict_routing(forwarding_state: ForwardingState, routes: list[NameAddr]) -> bool:
+    """Take the target from the end of `routes` if a strict router has put our entry into the Request-URI.
 
-    This works only if the request has a single Route value, exactly as this server wrote it for the
-    dialog. Otherwise the result is False.
+    Return True if it has, and that entry has a valid signature.
     """
-    message = forwarding_state.message
-    index = message.first_header_index(ROUTE)
-    if index < 0 or message.next_header_index(index) >= 0 or contains_text(forwarding_state.request_uri, b";k="):
+    if contains_text(forwarding_state.request_uri, b"@"):  # our entries have no user part
         return False
-    data = message.data
-    route = forwarding_state.worker.server_identity.record_route_prefixes[forwarding_state.listener]
-    start = message.value_start[index]
-    own_end = start + len(route)
-    end = message.value_end[index]
-    offset = end - 20  # ;k=, sixteen digits, >
-    if offset < own_end or not slice_equals(data, start, own_end, route):
+    identity, request_uri = forwarding_state.worker.server_identity, parse_uri(forwarding_state.request_uri)
+    if not _is_own_record_route(identity, request_uri) or _is_bridged_uri(identity, request_uri, routes):
         return False
-    if not slice_equals(data, offset, offset + 3, b";k=") or data[end - 1] != ord(">"):
-        return False
-    did = tokens = b""
-    did_end = own_end
-    if offset > own_end + 5 and slice_equals(data, own_end, own_end + 5, b";did="):
-        did_end = find_byte(data, own_end + 5, offset + 1, ord(";"))
-        did = slice_bytes(data, own_end + 5, did_end)
-    if offset > did_end:
-        tokens = slice_bytes(data, did_end, offset)
-        if not tokens.startswith((b";calle", b";names")) or contains_text(tokens, b">"):
-            return False
-    if not _verify_route_signature(forwarding_state, data, offset + 3, did):
-        return False
-    forwarding_state.remove_single_route_header(did, tokens)
-    return True
+    forwarding_state.request_uri = routes.pop().uri
+    forwarding_state.drops_last_route_value = True
+    return _has_valid_route_signature(forwarding_state, request_uri.params)
+
+
+def _read_own_route(
+    forwarding_state: ForwardingState, routes: list[NameAddr], follows_signed_entry: bool
+) -> tuple[bytes | None, int]:
+    """Return the URI parameters and the listener of the next Route entry. The parameters are None unless it is ours."""
+    identity, listener = forwarding_state.worker.server_identity, forwarding_state.listener
+    route: NameAddr = routes[forwarding_state.own_route_count]
+    prefix: bytes = identity.record_route_prefixes[listener]  # from "<" to ";lr"
+    text, size = route.uri, len(prefix) - 1
+    if len(text) > size and text[size] == ord(";") and ranges_equal(text, 0, prefix, 1, size):
+        return slice_bytes(text, size + 1, len(text)), listener
+    uri = parse_uri(text)
+    # Path and Service-Route entries often have a user part, as in <sip:term@proxy;lr>.
+    if uri.user and not uri.lr:
+        return None, listener
+    if not identity.is_ours(uri) and not (
+        contains_text(uri.params, b"k=")
+        and is_position_of_own_route(forwarding_state, routes)
+        and _has_valid_route_signature(forwarding_state, uri.params)
+    ):
+        return None, listener
+    # All our Record-Route entries are signed. An unsigned one that only names a local domain
+    # belongs to another proxy of that domain, such as an edge proxy.
+    if follows_signed_entry and not (uri.param(b"k") or identity.is_listening_address(uri.host, uri.port)):
+        return None, listener
+    return uri.params, identity.listener_for_route_uri(uri, listener)
 
 
 def is_topology_hiding_contact(uri: bytes) -> bool:
@@ -137,13 +119,16 @@ def _is_bridged_uri(identity: ServerIdentity, uri: Uri, routes: list[NameAddr]) 
     return uri.param(b"th") is not None and not identity.is_ours(parse_uri(routes[-1].uri))
 
 
-def _has_valid_route_signature(forwarding_state: ForwardingState, uri: Uri) -> bool:
-    """Return True if this server's Route URI has a valid signature for the request's dialog."""
-    cookie = uri.param(b"k")
+def _has_valid_route_signature(forwarding_state: ForwardingState, params: bytes) -> bool:
+    """Return True if the parameters of our Route URI have a valid signature for the caller's or callee's request."""
+    cookie = find_uri_param(params, b"k")
     if cookie is None or len(cookie) != _ROUTE_COOKIE_BYTES:
         return False
-    did = uri.param(b"did") or b""
-    if not _verify_route_signature(forwarding_state, cookie, 0, did):
+    did = find_uri_param(params, b"did") or b""
+    message, signer = forwarding_state.message, forwarding_state.worker.branch_and_route_signer
+    is_from_caller = signer.verify_record_route_signature(cookie, 0, message.call_id, message.from_tag, did)
+    forwarding_state.is_sent_by_caller = is_from_caller
+    if not is_from_caller and not signer.verify_record_route_signature(cookie, 0, message.call_id, message.to_tag, did):
         return False
     forwarding_state.dialog_id = did
     return True
@@ -167,18 +152,3 @@ def _matches_tracked_dialog(forwarding_state: ForwardingState, dialog_id: bytes)
     forwarding_state.dialog_id = dialog.did
     forwarding_state.is_sent_by_caller = dialog.from_caller
     return True
-
-
-def _verify_route_signature(forwarding_state: ForwardingState, data: bytes, offset: int, dialog_id: bytes) -> bool:
-    """Return True if the Route signature at `offset` in `data` is valid for the request's dialog.
-    The request may come from either the caller or the callee.
-    """
-    message = forwarding_state.message
-    signer = forwarding_state.worker.branch_and_route_signer
-    call_id = message.call_id
-    forwarding_state.is_sent_by_caller = signer.verify_record_route_signature(
-        data, offset, call_id, message.from_tag, dialog_id
-    )
-    return forwarding_state.is_sent_by_caller or signer.verify_record_route_signature(
-        data, offset, call_id, message.to_tag, dialog_id
-    )

@@ -9,7 +9,6 @@ from proxy.core.signing.flow_token cimport (
     rewrite_contact_with_nat_address, build_edits_to_add_callee_flow_token,
 )
 from proxy.core.forwarding cimport ForwardingState
-from proxy.core.route cimport try_remove_own_route_fast
 from proxy.core.targets cimport check_destination_allowed
 from proxy.core.context cimport WorkerContext
 from proxy.sip.address cimport Address
@@ -19,7 +18,6 @@ from proxy.sip.patching cimport build_forwarded_response
 from proxy.sip.uri cimport parse_uri
 
 cdef int CONTACT, RESPONSES_DROPPED, REQUESTS_DROPPED, RESPONSES_FORWARDED, REQUESTS_FORWARDED
-cdef int MAX_BREADTH
 cdef int LOCAL_TO_TAG_LENGTH, RECORD_ROUTE, ROUTE, ACKS_FOR_STATELESS_RESPONSES
 cdef int STATELESS_REQUESTS_FORWARDED
 cdef int STATELESS_RESPONSES_FORWARDED, VIA
@@ -45,16 +43,9 @@ cdef bint _is_from_abandoned_branch(WorkerContext worker, Message response) exce
 cdef tuple _callee_nat_header_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
-@cython.locals(
-    forwarding=ForwardingState, observer=DialogObserver, target=Target, address=Address,
-    out_listener=int,
-    branch=bytes,
-)
-cpdef bint forward_ack_fast(
-    WorkerContext worker, Message ack, Address source, int listener
-) except -1
 @cython.locals(worker=WorkerContext, tag=bytes)
 cpdef handle_unmatched_ack(ProxyRequest request, object route)
+cpdef forward_ack_without_policy(bint may_rewrite_from_header, ProxyRequest ack)
 @cython.locals(observer=DialogObserver)
 cpdef bint forward_unmatched_cancel(ProxyRequest request, bint may_rewrite_from_header) except *
 @cython.locals(observer=DialogObserver)

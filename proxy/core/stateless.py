@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-import cython
-
 from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import MAX_CSEQ_OFFSET, copy_response_with_cseq, increase_cseq
-from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
@@ -44,14 +41,11 @@ from proxy.limits.counters import (
 )
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address
-from proxy.sip.header_ids import CONTACT, MAX_BREADTH, RECORD_ROUTE, ROUTE, VIA
+from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_forwarded_response
 from proxy.sip.uri import parse_uri
-
-if not cython.compiled:
-    from proxy.core.route import try_remove_own_route_fast
 
 
 def _is_delayed_by_feature(
@@ -225,55 +219,6 @@ def _callee_nat_header_edits(
 # -- requests -------------------------------------------------------------------------------------
 
 
-def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, listener: int) -> bool:
-    """Forward the ACK for a 2xx along this server's Route by the fast path.
-
-    No policy runs, so no `Request` is created. Return False if the fast path does not apply, for
-    example to an ACK without this server's Route or one with more than one Via. Such an ACK
-    is left unchanged for `handle_unmatched_ack`.
-    """
-    if ack.via_count > 1 or ack.max_forwards == 0 or ack.has(MAX_BREADTH):
-        return False
-    if ack.body_end > ack.body_start and worker.features.hooks_for_delay_stateless_forwarding:
-        return False
-    # may be for a locally generated response
-    if not ack.to_tag or len(ack.to_tag) == LOCAL_TO_TAG_LENGTH:
-        return False
-    hiding_state = None
-    if not ack.has(ROUTE):
-        restored = get_topology_hiding_hooks(worker).undo_hiding_in_request(ack)
-        if restored is None:
-            return False
-        ack, hiding_state = restored
-    forwarding = ForwardingState.__new__(ForwardingState)
-    forwarding.init_forwarding_state(worker, ack, source, listener)
-    forwarding.topology_hiding_state = hiding_state
-    if not try_remove_own_route_fast(forwarding):
-        return False
-    if forwarding.flow_tokens:
-        forwarding.rewrite_from_and_to_headers_in_dialog()
-    observer = worker.features.dialog_observer
-    if observer is not None and not observer.before_stateless_forwarding(forwarding):
-        return True
-    target = target_for_request_uri(forwarding)
-    address = forwarding.get_cached_target_address(target) if forwarding.leg_route is None else None
-    out_listener = -1 if address is None else forwarding.select_listener(target, address)
-    if address is None or out_listener < 0:
-        return False
-    if check_destination_allowed(forwarding, target, address, False):
-        return True
-    forwarding.top_via_with_received()
-    branch = forwarding.make_via_branch(target, 0)
-    worker.transaction_layer.send_stateless(
-        forwarding.build_branch_request(target, branch, out_listener, forwarding.max_breadth()), address, out_listener
-    )
-    worker.counters.add(STATELESS_REQUESTS_FORWARDED, 1)
-    worker.counters.add(REQUESTS_FORWARDED, 1)
-    if observer is not None:
-        observer.on_ack_sent(forwarding)
-    return True
-
-
 def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], None]) -> None:
     """Handle an ACK that matches no transaction, usually by forwarding it statelessly (RFC 3261 §16.11).
 
@@ -288,8 +233,9 @@ def handle_unmatched_ack(request: ProxyRequest, route: Callable[[ProxyRequest], 
     if len(tag) == LOCAL_TO_TAG_LENGTH and tag == worker.branch_and_route_signer.local_to_tag(request.message):
         worker.counters.add(ACKS_FOR_STATELESS_RESPONSES, 1)  # for our own stateless rejection
         return
-    resume = partial(_route_rewritten_ack, request, route)
-    is_delayed = _is_delayed_by_feature(worker, request.message, resume, None)
+    is_delayed = request.message.body_end > request.message.body_start and _is_delayed_by_feature(
+        worker, request.message, partial(_route_rewritten_ack, request, route), None
+    )
     if not is_delayed and _prepare_stateless_request(request):
         route(request)
 

@@ -17,7 +17,6 @@ from proxy.registrar.record cimport (
 from proxy.registrar.registration cimport ParsedRegister, parse_register_request, contact_reg_id
 from proxy.registrar.rules cimport RegistrarRules
 from proxy.registrar.tombstones cimport combine_bindings_and_tombstones, make_binding_tombstones
-from proxy.registrar.fast_refresh cimport RegisterRefreshFastPath
 from proxy.sip.address cimport Address
 from proxy.sip.headers cimport ContactValue
 from proxy.sip.grammar cimport contains_text
@@ -55,13 +54,10 @@ cdef class Registrar:
     cdef public RegistrarRules rules
     cdef readonly HybridClock record_version_clock
     cdef readonly LocationErrorCounts error_counts
-    cdef RegisterRefreshFastPath refresh_fast_path
     cdef public object on_binding_event
     @cython.locals(table=SharedHashTable, rules=RegistrarRules, errors=LocationErrorCounts,
-                   fast_refresh=RegisterRefreshFastPath,
-                   registration=ParsedRegister, refresh_result=RegisterResult,
-                   result=RegisterResult,
-                   aor=bytes, headers=bytes, now="long long", _=int)
+                   registration=ParsedRegister, result=RegisterResult,
+                   aor=bytes, now="long long", _=int)
     cpdef RegisterResult save(self, Message request, Address source, bytes listener,
                               long long now_ms)
     @cython.locals(domains=Domains, targets=list, key=bytes)

@@ -48,7 +48,6 @@ from proxy.sip.uri import Uri
 from proxy.versions.hlc import HybridClock
 
 if not cython.compiled:
-    from proxy.registrar.fast_refresh_pure import RegisterRefreshFastPath
     from proxy.shm.little_endian import get_u32
     from proxy.sip.grammar import contains_text
 
@@ -100,7 +99,6 @@ class Registrar:
         self.rules = rules
         self.record_version_clock = record_version_clock
         self.error_counts = error_counts
-        self.refresh_fast_path = RegisterRefreshFastPath()
         # Called before the commit when a contact is added (1), moved (2) or removed (3).
         self.on_binding_event = on_binding_event
 
@@ -113,22 +111,9 @@ class Registrar:
         table = self.location_table
         rules = self.rules
         errors = self.error_counts
-        fast_refresh = self.refresh_fast_path
         now = now_ms // 1_000
         aor = b""
         try:
-            headers = fast_refresh.try_refresh(
-                table, request, source, listener, now, now_ms, rules, self.record_version_clock
-            )
-            if headers is not None:
-                if _may_use_outbound(request, headers):
-                    headers += build_require_outbound_header(request, rules.accepts_path)
-                refresh_result = _make_result(200, b"OK", headers, fast_refresh.aor)
-                refresh_result.is_record_changed = True
-                return refresh_result
-            if fast_refresh.commit_conflict_count:
-                errors.commit_conflicts += fast_refresh.commit_conflict_count
-                fast_refresh.commit_conflict_count = 0
             registration = parse_register_request(request, source, listener, now, now_ms, rules)
             aor = registration.aor
             if registration.aor_at_alias and table.read(registration.aor_at_alias) is not None:

@@ -13,7 +13,16 @@ from proxy.limits import bounds
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, RESPONSE_HEX_LENGTHS
 
 if not cython.compiled:
-    from proxy.sip.grammar import HEX_CHARS, LWS_CHARS, equals_ignore_case, find_byte, scan_param, skip_lws, slice_bytes
+    from proxy.sip.grammar import (
+        HEX_CHARS,
+        LWS_CHARS,
+        equals_ignore_case,
+        find_byte,
+        parse_hex,
+        scan_param,
+        skip_lws,
+        slice_bytes,
+    )
 
 _MAX_USERNAME_BYTES = bounds.MAX_AOR_BYTES
 _MAX_REALM_BYTES = bounds.MAX_AOR_BYTES
@@ -22,28 +31,14 @@ _MAX_URI_BYTES = bounds.MAX_SIP_URI_BYTES
 _MAX_PARAMS = bounds.MAX_HEADER_OR_URI_PARAMS
 _ALGORITHM_ID_BY_NAME = {name.lower(): number for number, name in ALGORITHM_NAME_BY_ID.items()}
 _RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
-_QOP_ID_BY_NAME = {b"auth": 1, b"auth-int": 2}
 
-# Indexes in `param_values` of the parameters that are read.
-(
-    _USERNAME_PARAM_INDEX,
-    _REALM_PARAM_INDEX,
-    _NONCE_PARAM_INDEX,
-    _URI_PARAM_INDEX,
-    _RESPONSE_PARAM_INDEX,
-    _ALGORITHM_PARAM_INDEX,
-) = (0, 1, 2, 3, 4, 5)
-(_CNONCE_PARAM_INDEX, _OPAQUE_PARAM_INDEX, _QOP_PARAM_INDEX, _NC_PARAM_INDEX, _USERNAME_STAR_PARAM_INDEX) = (
-    6,
-    7,
-    8,
-    9,
-    10,
-)
+# The parameters that are read. `spans` has the start and the end of each one's value, at its index times two.
 _PARAM_NAMES = (
     *(b"username", b"realm", b"nonce", b"uri", b"response", b"algorithm"),
     *(b"cnonce", b"opaque", b"qop", b"nc", b"username*"),
 )
+_USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM = 0, 1, 2, 3, 4, 5
+_CNONCE, _OPAQUE, _QOP, _NC, _EXTENDED_USERNAME = 6, 7, 8, 9, 10
 
 
 @cython.no_gc
@@ -84,11 +79,13 @@ def parse_credentials(value: bytes) -> Credentials | None:
     p = value
     if not cython.compiled:
         p = value + b"\0"
-        offsets = [0] * 24
+        offsets, spans = [0] * 24, [0] * 22
     end = len(value)
     if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS_CHARS[p[6]]):
         return None
-    param_values: list[bytes | None] = [None] * 11
+    has_backslash = find_byte(p, 0, end, ord("\\")) >= 0
+    for i in range(22):
+        spans[i] = 0
     count = 0
     i = skip_lws(p, 6, end)
     while i < end:
@@ -103,13 +100,16 @@ def parse_credentials(value: bytes) -> Credentials | None:
             raise BadMessage("Credentials with a parameter without a value")
         if i < end and p[i] != ord(","):
             raise BadMessage("Credentials with junk between parameters")
-        slot = _param_index(p, offsets[20], offsets[21])
+        slot = 2 * _param_index(p, offsets[20], offsets[21])
         if slot < 0:
             continue
-        if param_values[slot] is not None:
+        if spans[slot]:
             raise BadMessage("Credentials with a duplicate parameter")
-        param_values[slot] = _unquote_value(value, p, offsets[22], offsets[23])
-    return _build_credentials(param_values)
+        quote_bytes = 1 if p[offsets[22]] == ord('"') else 0
+        spans[slot], spans[slot + 1] = offsets[22] + quote_bytes, offsets[23] - quote_bytes
+        if has_backslash and quote_bytes and find_byte(p, spans[slot], spans[slot + 1], ord("\\")) >= 0:
+            raise BadMessage("Credentials with a backslash")  # parsers interpret escapes differently
+    return _build_credentials(value, spans)
 
 
 def _param_index(data: bytes, start: int, end: int) -> int:
@@ -121,61 +121,51 @@ def _param_index(data: bytes, start: int, end: int) -> int:
     first_letter = data[start] | 32
     slot = -1
     if length == 8:
-        slot = _USERNAME_PARAM_INDEX if first_letter == ord("u") else _RESPONSE_PARAM_INDEX
+        slot = _USERNAME if first_letter == ord("u") else _RESPONSE
     elif length == 5:
-        slot = _REALM_PARAM_INDEX if first_letter == ord("r") else _NONCE_PARAM_INDEX
+        slot = _REALM if first_letter == ord("r") else _NONCE
     elif length == 3:
-        slot = _URI_PARAM_INDEX if first_letter == ord("u") else _QOP_PARAM_INDEX
+        slot = _URI if first_letter == ord("u") else _QOP
     elif length == 6:
-        slot = _CNONCE_PARAM_INDEX if first_letter == ord("c") else _OPAQUE_PARAM_INDEX
+        slot = _CNONCE if first_letter == ord("c") else _OPAQUE
     elif length == 9:
-        slot = _ALGORITHM_PARAM_INDEX if first_letter == ord("a") else _USERNAME_STAR_PARAM_INDEX
+        slot = _ALGORITHM if first_letter == ord("a") else _EXTENDED_USERNAME
     elif length == 2:
-        slot = _NC_PARAM_INDEX
+        slot = _NC
     return slot if slot >= 0 and equals_ignore_case(data, start, end, _PARAM_NAMES[slot]) else -1
 
 
-def _unquote_value(value: bytes, data: bytes, start: int, end: int) -> bytes:
-    """Return a digest parameter's value without its quotes. Raise BadMessage for a backslash
-    escape, because parsers interpret those differently.
-    """
-    if data[start] == ord('"'):
-        text = slice_bytes(value, start + 1, end - 1)
-        if find_byte(data, start + 1, end - 1, ord("\\")) >= 0:
-            raise BadMessage("Credentials with a backslash")
-        return text
-    return slice_bytes(value, start, end)
-
-
-def _build_credentials(param_values: list[bytes | None]) -> Credentials:
-    """Validate the collected parameters and build `Credentials` from them."""
+def _build_credentials(value: bytes, spans: list[int]) -> Credentials:
+    """Validate the parameters that were found in `value`, and build `Credentials` from them."""
     credentials = Credentials.__new__(Credentials)
-    # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
-    if param_values[_USERNAME_STAR_PARAM_INDEX] is not None:
+    if spans[2 * _EXTENDED_USERNAME]:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
         raise BadMessage("Credentials with a username*")
-    credentials.username = _required_param(param_values, _USERNAME_PARAM_INDEX, "username", _MAX_USERNAME_BYTES)
-    credentials.realm = _required_param(param_values, _REALM_PARAM_INDEX, "realm", _MAX_REALM_BYTES)
-    credentials.nonce = _required_param(param_values, _NONCE_PARAM_INDEX, "nonce", _MAX_NONCE_BYTES)
-    credentials.uri = _required_param(param_values, _URI_PARAM_INDEX, "uri", _MAX_URI_BYTES)
-    credentials.response = _required_param(param_values, _RESPONSE_PARAM_INDEX, "response", 64).lower()
+    credentials.username = _required_param(value, spans, _USERNAME, _MAX_USERNAME_BYTES)
+    credentials.realm = _required_param(value, spans, _REALM, _MAX_REALM_BYTES)
+    credentials.nonce = _required_param(value, spans, _NONCE, _MAX_NONCE_BYTES)
+    credentials.uri = _required_param(value, spans, _URI, _MAX_URI_BYTES)
+    credentials.response = _required_param(value, spans, _RESPONSE, 64).lower()
     if not credentials.username:
         raise BadMessage("Credentials with an empty username")
     _check_username(credentials.username)
-    algorithm = param_values[_ALGORITHM_PARAM_INDEX]
-    credentials.algorithm = 1 if algorithm is None else _ALGORITHM_ID_BY_NAME.get(algorithm.lower(), 0)
+    start, end = spans[2 * _ALGORITHM], spans[2 * _ALGORITHM + 1]
+    if start == 0 or equals_ignore_case(value, start, end, b"md5"):
+        credentials.algorithm = 1
+    else:
+        credentials.algorithm = _ALGORITHM_ID_BY_NAME.get(slice_bytes(value, start, end).lower(), 0)
     if credentials.response and credentials.algorithm:
         _check_hex(credentials.response, _RESPONSE_HEX_LENGTHS[credentials.algorithm], "response")
-    _read_qop(credentials, param_values)
+    _read_qop(credentials, value, spans)
     return credentials
 
 
-def _required_param(param_values: list[bytes | None], index: int, name: str, limit: int) -> bytes:
-    text = param_values[index]
-    if text is None:
-        raise BadMessage(f"Credentials without a {name}")
-    if len(text) > limit:
-        raise BadMessage(f"Credentials with a {name} that is too long")
-    return text
+def _required_param(value: bytes, spans: list[int], index: int, limit: int) -> bytes:
+    start, end = spans[2 * index], spans[2 * index + 1]
+    if start == 0:
+        raise BadMessage(f"Credentials without a {_PARAM_NAMES[index].decode()}")
+    if end - start > limit:
+        raise BadMessage(f"Credentials with a {_PARAM_NAMES[index].decode()} that is too long")
+    return slice_bytes(value, start, end)
 
 
 def _check_username(username: bytes) -> int:
@@ -184,10 +174,12 @@ def _check_username(username: bytes) -> int:
     A database might interpret such a name differently.
     """
     p = username
+    all_bits = 0
     for i in range(len(username)):
         if p[i] < 32 or p[i] == 127:
             raise BadMessage("Credentials with a control character in the username")
-    if not username.isascii():
+        all_bits |= p[i]
+    if all_bits > 127:
         try:
             username.decode()
         except UnicodeDecodeError:
@@ -205,20 +197,24 @@ def _check_hex(text: bytes, size: int, name: str) -> int:
     return 0
 
 
-def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int:
+def _read_qop(credentials: Credentials, value: bytes, spans: list[int]) -> int:
     """Read qop and the nc and cnonce parameters that it requires (RFC 7616 §3.4)."""
-    qop = param_values[_QOP_PARAM_INDEX]
+    start, end = spans[2 * _QOP], spans[2 * _QOP + 1]
     credentials.qop = credentials.nc = 0
     credentials.qop_as_received = credentials.nc_as_received = credentials.cnonce = b""
-    if qop is None:
+    if start == 0:
         return 0
-    credentials.qop_as_received = qop
-    credentials.qop = _QOP_ID_BY_NAME.get(qop.lower(), 0)
-    if credentials.qop == 0:
+    if equals_ignore_case(value, start, end, b"auth"):
+        credentials.qop = 1
+    elif equals_ignore_case(value, start, end, b"auth-int"):
+        credentials.qop = 2
+    else:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
-    credentials.cnonce = _required_param(param_values, _CNONCE_PARAM_INDEX, "cnonce", _MAX_NONCE_BYTES)
-    credentials.nc_as_received = _required_param(param_values, _NC_PARAM_INDEX, "nc", 8)
+    credentials.qop_as_received = slice_bytes(value, start, end)
+    credentials.cnonce = _required_param(value, spans, _CNONCE, _MAX_NONCE_BYTES)
+    nc = _required_param(value, spans, _NC, 8)
     # RFC 7616 asks for eight digits and a count from 1, but some clients omit the zeros or count from 0.
-    _check_hex(credentials.nc_as_received, max(len(credentials.nc_as_received), 1), "nc")
-    credentials.nc = int(credentials.nc_as_received, 16)
+    _check_hex(nc, max(len(nc), 1), "nc")
+    credentials.nc_as_received = nc
+    credentials.nc = parse_hex(nc, 0, len(nc))
     return 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from functools import partial
+from binascii import hexlify
 from hmac import compare_digest
 
 from proxy.limits import bounds
@@ -23,15 +23,27 @@ _QOP_AUTH_INT = 2
 _HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
 _SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
-_HASH_FUNCTIONS = (partial(hashlib.md5, usedforsecurity=False), hashlib.sha256, partial(hashlib.new, HASH_NAMES[2]))
+# Copying a hash object costs less than creating one.
+_COPY_EMPTY_HASH = tuple(hashlib.new(name, usedforsecurity=False).copy for name in HASH_NAMES)
 _hash_input_buffer = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
+def _hash_hex(hash_index: int, text: bytes) -> bytes:
+    """Return the hex digest of `text` by the hash function at `hash_index` in `HASH_NAMES`."""
+    state = _COPY_EMPTY_HASH[hash_index]()
+    state.update(text)
+    return hexlify(state.digest())
+
+
+def _add_field(draft: BytesBuilder, text: bytes) -> int:
+    draft.add(text)
+    return draft.add(b":")
+
+
 def compute_ha1(algorithm_index: int, username: bytes, realm: bytes, password: bytes) -> bytes:
     """Compute HA1 (RFC 7616 §3.4.2) with the hash function at `algorithm_index` in `HASH_NAMES`."""
-    text: str = _HASH_FUNCTIONS[algorithm_index](b":".join((username, realm, password))).hexdigest()
-    return text.encode()
+    return _hash_hex(algorithm_index, b":".join((username, realm, password)))
 
 
 def compute_all_ha1s(username: bytes, realm: bytes, password: bytes) -> tuple[bytes, bytes, bytes]:
@@ -78,26 +90,21 @@ class DigestVerifier:
     def expected_response(self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes) -> bytes:
         """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
         kind = _HASH_BY_ALGORITHM[credentials.algorithm]
-        hash_function = _HASH_FUNCTIONS[kind]
         if credentials.algorithm in _SESS_ALGORITHMS:
             self.hashes_computed_over_secrets += 1
-            ha1 = hash_function(b":".join((ha1, credentials.nonce, credentials.cnonce))).hexdigest().encode()
+            ha1 = _hash_hex(kind, b":".join((ha1, credentials.nonce, credentials.cnonce)))
         a2 = self._compute_ha2(credentials, kind, method, body)
+        draft = _hash_input_buffer
+        draft.reset()
+        _add_field(draft, ha1)
+        _add_field(draft, credentials.nonce)
         if credentials.qop:
-            text = b":".join(
-                (
-                    ha1,
-                    credentials.nonce,
-                    credentials.nc_as_received,
-                    credentials.cnonce,
-                    credentials.qop_as_received,
-                    a2,
-                )
-            )
-        else:
-            text = b":".join((ha1, credentials.nonce, a2))
+            _add_field(draft, credentials.nc_as_received)
+            _add_field(draft, credentials.cnonce)
+            _add_field(draft, credentials.qop_as_received)
+        draft.add(a2)
         self.hashes_computed_over_secrets += 1
-        return hash_function(text).hexdigest().encode()
+        return _hash_hex(kind, draft.to_bytes())
 
     def is_response_correct(self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes) -> bool:
         """Return True if the digest response was made with this HA1, comparing in constant time."""
@@ -107,12 +114,12 @@ class DigestVerifier:
         """Return H(A2), cached because all phones that register at one domain share it."""
         text = method + b":" + credentials.uri
         if credentials.qop == _QOP_AUTH_INT:
-            text += b":" + _HASH_FUNCTIONS[hash_index](body).hexdigest().encode()
-            return _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
+            text += b":" + _hash_hex(hash_index, body)
+            return _hash_hex(hash_index, text)
         cache = self._ha2_caches[hash_index]
         a2 = cache.get(text)
         if a2 is None:
-            a2 = _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
+            a2 = _hash_hex(hash_index, text)
             if len(text) <= _MAX_HA2_CACHE_KEY_BYTES:
                 if len(cache) >= _HA2_CACHE_SIZE:
                     cache.clear()

@@ -137,6 +137,8 @@ cpdef object ensure_str(object text)
 cdef int skip_digits(Bytes data, int pos, int end) noexcept
 @cython.locals(i=int, digit=int, value="long long")
 cdef long long scan_number(Bytes data, int start, int end, long long limit) noexcept
+@cython.locals(i=int, digit="unsigned long long", value="unsigned long long")
+cdef unsigned long long parse_hex(Bytes data, int start, int end) noexcept
 cdef int skip_quoted(Bytes data, int pos, int end) except -1
 @cython.locals(start=int, quoted=bint)
 cdef int scan_param(Bytes data, int pos, int end, int *offsets) except -1

@@ -178,6 +178,15 @@ def scan_number(data: bytes, start: int, end: int, limit: int) -> int:
     return value if value <= limit else -1
 
 
+def parse_hex(data: bytes, start: int, end: int) -> int:
+    """Return the value of up to sixteen hex digits, which the caller has validated."""
+    value = 0
+    for i in range(start, end):
+        digit = (data[i] & 15) + (data[i] >> 6) * 9  # only a letter has bit 6
+        value = value << 4 | digit
+    return value
+
+
 def skip_quoted(data: bytes, pos: int, end: int) -> int:
     """Return the index after the quoted-string that starts at `pos` (RFC 3261 §25.1)."""
     pos += 1

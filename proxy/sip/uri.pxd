@@ -45,18 +45,15 @@ cdef class Uri:
     cdef readonly bytes maddr
     cdef readonly bint lr
 
-    @cython.locals(
-        text=bytes, p=Bytes, lower_name=bytes, start=int, end=int, param_end=int, name_end=int
-    )
     cpdef param(self, bytes name)
 
 
+@cython.locals(p=Bytes, start=int, end=int, param_end=int, name_end=int, is_name_end=bint)
+cpdef bytes find_uri_param(bytes params, bytes lower_name)
 @cython.locals(p=Bytes, end=int, at_sign=int, start=int, uri=Uri)
 cpdef Uri parse_uri(bytes raw)
-@cython.locals(p=Bytes)
+@cython.locals(data=Bytes, start=int, end=int, size=int, offset=int, host_end=int)
 cpdef bint uri_has_host(bytes value, bytes host) except -1
-@cython.locals(size=int, offset=int, host_end=int)
-cdef bint uri_slice_has_host(Bytes data, int start, int end, bytes host) noexcept
 @cython.locals(at_sign=int, i=int)
 cdef int _check_characters(Bytes data, int end) except -2
 @cython.locals(i=int)

@@ -79,20 +79,7 @@ class Uri:
 
     def param(self, name: bytes) -> bytes | None:
         """Return a URI parameter's value; None if absent, b"" if it has no value."""
-        text = p = self.params
-        lower_name = name.lower()
-        start, end = 0, len(text)
-        while start < end:
-            param_end = find_byte(p, start, end, ord(";"))
-            if param_end < 0:
-                param_end = end
-            name_end = find_byte(p, start, param_end, ord("="))
-            if name_end < 0:
-                name_end = param_end
-            if equals_ignore_case(p, start, name_end, lower_name):
-                return slice_bytes(text, name_end + 1, param_end)
-            start = param_end + 1
-        return None
+        return find_uri_param(self.params, name.lower())
 
     @property
     def hostport(self) -> bytes:
@@ -102,6 +89,22 @@ class Uri:
 
     def __repr__(self) -> str:
         return f"Uri({self.raw!r})"
+
+
+def find_uri_param(params: bytes, lower_name: bytes) -> bytes | None:
+    """Return a value from a URI's parameters, such as b"lr;k=1"; None if absent, b"" if it has no value."""
+    p = params
+    start, end = 0, len(params)
+    while start < end:
+        param_end = find_byte(p, start, end, ord(";"))
+        if param_end < 0:
+            param_end = end
+        name_end = start + len(lower_name)
+        is_name_end = name_end == param_end or (name_end < param_end and p[name_end] == ord("="))
+        if is_name_end and equals_ignore_case(p, start, name_end, lower_name):
+            return slice_bytes(params, name_end + 1, param_end)
+        start = param_end + 1
+    return None
 
 
 def parse_uri(raw: bytes) -> Uri:
@@ -141,12 +144,8 @@ def uri_has_host(value: bytes, host: bytes) -> bool:
     """Return True if a URI or Contact value appears to have the host `host` or a subdomain of it.
     This is a quick check that does not parse the value, so it is not exact.
     """
-    p = value
-    return uri_slice_has_host(p, 1 if value and p[0] == ord("<") else 0, len(value), host)
-
-
-def uri_slice_has_host(data: bytes, start: int, end: int, host: bytes) -> bool:
-    """Return True if the URI `data[start:end]` has this host or a subdomain of it."""
+    data = value
+    start, end = 1 if value and data[0] == ord("<") else 0, len(value)
     size = len(host)
     offset = find_byte(data, start, end, ord("@")) + 1
     if offset == 0:

@@ -4,9 +4,7 @@ cimport cython
 
 from proxy.sip.grammar cimport (
     DISPLAY_NAME_CHARS,
-    HOST_CHARS,
     LWS_CHARS,
-    PARAM_CHARS,
     TOKEN_CHARS,
     URI_CHARS,
     Bytes,
@@ -17,36 +15,23 @@ from proxy.sip.grammar cimport (
     scan_param,
     skip_lws,
     skip_quoted,
-    span_host,
-    span_param,
     span_uri,
     word_at,
 )
 
 cdef long long _MAX_CSEQ
 cdef int _MAX_TAG_BYTES
-cdef unsigned long long _TOPOLOGY_HIDING_PARAM_PREFIX
 cdef unsigned long long _VIA_PROTOCOL_PREFIX
 cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
 cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM
-cdef unsigned long long _BRANCH_PARAM_PREFIX, _RPORT_PARAM_PREFIX, _RECEIVED_PARAM_PREFIX
-cdef unsigned long long _TAG_PARAM_PREFIX
-cdef unsigned long long _BRACKETED_SIP_PREFIX
-cdef unsigned long long _LOW_FIVE_BYTES_MASK
 
 cdef int _skip_via_protocol_and_version(Bytes data, int pos, int end) except -1
-@cython.locals(offset=int, port=int)
-cdef int _scan_via_fast(Bytes data, int pos, int end, int *offsets) noexcept
-@cython.locals(slot=int, offset=int, param_end=int)
-cdef int _scan_via_param_fast(Bytes data, int pos, int end, int *offsets) noexcept
-@cython.locals(i=int, offset=int, limit=int, port="long long", fast_end=int)
+@cython.locals(i=int, offset=int, limit=int, port="long long")
 cdef int scan_via(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(name="unsigned long long", slot=int)
 cdef int _scan_via_params(Bytes data, int pos, int end, int *offsets) except -1
 @cython.locals(offset=int)
 cdef int _scan_display_name(Bytes data, int pos, int end, int *offsets) except -1
-@cython.locals(offset=int)
-cdef bint _scan_name_addr_fast(Bytes data, int pos, int end, int *offsets) noexcept
 @cython.locals(i=int)
 cdef int scan_name_addr(Bytes data, int start, int end, int *offsets) except -1
 @cython.locals(offset=int, name="unsigned long long", slot=int)

@@ -15,9 +15,7 @@ from proxy.limits import bounds
 if not cython.compiled:
     from proxy.sip.grammar import (
         DISPLAY_NAME_CHARS,
-        HOST_CHARS,
         LWS_CHARS,
-        PARAM_CHARS,
         TOKEN_CHARS,
         URI_CHARS,
         equals_ignore_case,
@@ -27,8 +25,6 @@ if not cython.compiled:
         skip_lws,
         skip_quoted,
         skip_scheme,
-        span_host,
-        span_param,
         span_uri,
         word_at,
     )
@@ -45,14 +41,6 @@ _TAG_PARAM = int.from_bytes(b"tag", "little")
 _Q_PARAM = int.from_bytes(b"q", "little")
 _EXPIRES_PARAM = int.from_bytes(b"expires", "little")
 _REG_ID_PARAM = int.from_bytes(b"reg-id", "little")
-# Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
-_BRANCH_PARAM_PREFIX = int.from_bytes(b";branch=", "little")
-_TOPOLOGY_HIDING_PARAM_PREFIX = int.from_bytes(b";th=", "little")
-_RPORT_PARAM_PREFIX = int.from_bytes(b";rport", "little")
-_RECEIVED_PARAM_PREFIX = int.from_bytes(b";receive", "little")
-_TAG_PARAM_PREFIX = int.from_bytes(b";tag=", "little")
-_BRACKETED_SIP_PREFIX = int.from_bytes(b"<sip:", "little")
-_LOW_FIVE_BYTES_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 
 def _skip_via_protocol_and_version(data: bytes, pos: int, end: int) -> int:
@@ -90,9 +78,6 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     """
     i = skip_lws(data, start, end)
     offsets[14] = i
-    fast_end = _scan_via_fast(data, i, end, offsets)
-    if fast_end >= 0:
-        return fast_end
     i = _skip_via_protocol_and_version(data, i, end)
     offsets[0] = i
     while i < end and TOKEN_CHARS[data[i]]:
@@ -128,80 +113,6 @@ def scan_via(data: bytes, start: int, end: int, offsets: list[int]) -> int:
     if i < end and data[i] != ord(","):
         raise BadMessage("Via: bad parameters")
     return i
-
-
-def _scan_via_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
-    """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
-    if pos + 16 > end or word_at(data, pos) != _VIA_PROTOCOL_PREFIX or data[pos + 11] != ord(" "):
-        return -1
-    if not (TOKEN_CHARS[data[pos + 8]] and TOKEN_CHARS[data[pos + 9]] and TOKEN_CHARS[data[pos + 10]]):
-        return -1
-    offsets[0] = pos + 8
-    offsets[1] = pos + 11
-    offsets[2] = pos + 12
-    pos = span_host(data, pos + 12, end, HOST_CHARS)
-    if pos == offsets[2]:
-        return -1
-    offsets[3] = pos
-    port = 0
-    if pos < end and data[pos] == ord(":"):
-        offset = pos = pos + 1
-        while pos < end and 48 <= data[pos] <= 57 and pos - offset < 5:
-            port = port * 10 + (data[pos] - 48)
-            pos += 1
-        if pos == offset or port > 65535:
-            return -1
-    offsets[4] = port
-    offsets[12] = pos
-    offsets[5] = offsets[7] = offsets[9] = offsets[15] = offsets[17] = -1
-    while 0 <= pos < end and data[pos] == ord(";"):
-        pos = _scan_via_param_fast(data, pos, end, offsets)
-    if pos < 0 or (pos < end and data[pos] != ord(",")):
-        return -1
-    offsets[13] = pos
-    return pos
-
-
-def _scan_via_param_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
-    """Scan one common Via parameter by a fast path, and return the index after it.
-
-    The common parameters are `branch`, `rport`, `received` and this server's topology hiding token
-    `th`. Return -1 if the full scan is needed, because the parameter has another name or spelling
-    or is a repeat.
-    """
-    if pos + 8 <= end and word_at(data, pos) == _BRANCH_PARAM_PREFIX:
-        slot = 5
-        offset = pos + 8
-    elif pos + 6 <= end and word_at(data, pos - 2) >> 16 == _RPORT_PARAM_PREFIX:
-        slot = 9
-        offset = pos + 6
-        offsets[11] = offset
-        if offset == end or data[offset] == ord(";") or data[offset] == ord(","):
-            if offsets[9] >= 0:
-                return -1
-            offsets[9] = offsets[10] = offset
-            return offset
-        if data[offset] != ord("="):
-            return -1
-        offset += 1
-    elif pos + 10 <= end and word_at(data, pos) == _RECEIVED_PARAM_PREFIX and data[pos + 8] == ord("d"):
-        if data[pos + 9] != ord("="):
-            return -1
-        slot = 7
-        offsets[19] = pos + 1
-        offset = pos + 10
-    elif pos + 8 <= end and word_at(data, pos - 4) >> 32 == _TOPOLOGY_HIDING_PARAM_PREFIX:
-        # the topology hiding token is long, and needs no offsets
-        param_end = span_param(data, pos + 4, end, PARAM_CHARS)
-        return param_end if param_end > pos + 4 else -1
-    else:
-        return -1
-    param_end = span_param(data, offset, end, PARAM_CHARS)
-    if param_end == offset or offsets[slot] >= 0:
-        return -1
-    offsets[slot] = offset
-    offsets[slot + 1] = param_end
-    return param_end
 
 
 def _scan_via_params(data: bytes, pos: int, end: int, offsets: list[int]) -> int:
@@ -273,8 +184,6 @@ def scan_name_addr(data: bytes, start: int, end: int, offsets: list[int]) -> int
     i = skip_lws(data, start, end)
     if i >= end:
         raise BadMessage("An address is missing")
-    if _scan_name_addr_fast(data, i, end, offsets):
-        return end
     offsets[9] = i
     offsets[0] = offsets[1] = i
     if data[i] != ord("<"):
@@ -306,42 +215,6 @@ def scan_name_addr(data: bytes, start: int, end: int, offsets: list[int]) -> int
     if i < end and data[i] != ord(","):
         raise BadMessage("Unexpected text after an address")
     return i
-
-
-def _scan_name_addr_fast(data: bytes, pos: int, end: int, offsets: list[int]) -> bool:
-    """Fast path of `scan_name_addr` for `"Name" <sip:URI>;tag=...`; False if it does not apply.
-
-    The display name and the tag are optional.
-    """
-    offsets[9] = offsets[0] = offsets[1] = pos
-    if data[pos] == ord('"'):
-        offset = pos + 1
-        while offset < end and data[offset] != ord('"') and data[offset] != ord("\\"):
-            offset += 1
-        if offset == end or data[offset] != ord('"'):
-            return False
-        offsets[1] = pos = offset + 1
-        if pos < end and data[pos] == ord(" "):
-            pos += 1
-    if pos + 8 > end or word_at(data, pos) & _LOW_FIVE_BYTES_MASK != _BRACKETED_SIP_PREFIX:
-        return False
-    offsets[8] = True
-    offsets[2] = pos + 1
-    pos = span_uri(data, pos + 5, end, URI_CHARS)
-    if pos == end or data[pos] != ord(">") or pos == offsets[2] + 4:
-        return False
-    offsets[3] = pos
-    pos += 1
-    offsets[4] = offsets[5] = pos
-    offsets[6] = offsets[7] = offsets[10] = offsets[12] = offsets[14] = offsets[16] = -1
-    if pos == end:
-        return True
-    if pos + 6 > end or word_at(data, pos - 3) >> 24 != _TAG_PARAM_PREFIX:
-        return False
-    offsets[6] = pos + 5
-    pos = span_param(data, pos + 5, end, PARAM_CHARS)
-    offsets[5] = offsets[7] = pos
-    return pos == end
 
 
 def _scan_address_params(data: bytes, pos: int, end: int, offsets: list[int]) -> int:

@@ -6,10 +6,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.user cimport User
-from proxy.features.auth.authentication cimport Authentication, challenge_for_credentials
-from proxy.features.auth.fast_digest cimport authenticate_fast
-from proxy.features.auth.sender cimport record_billing_account
-from proxy.features.auth.throttle cimport PasswordThrottle
+from proxy.features.auth.sender cimport start_authentication
 from proxy.features.home_nodes.forwarding cimport filter_reachable_bindings
 from proxy.registrar.save cimport RegisterResult
 from proxy.sip.address cimport Address
@@ -17,7 +14,6 @@ from proxy.sip.grammar cimport as_bytes, ensure_str
 
 cdef list RECORDED_MISSING_AWAITS
 cdef bytes REJECTED_BAD_REQUEST
-cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int REGISTERS_ACCEPTED, REGISTERS_REJECTED
 
 @cython.final
@@ -31,8 +27,6 @@ cdef class DigestAuthAwaitable:
 cpdef DigestAuthAwaitable make_authorization(
     ProxyRequest request, bytes realm, object www, bint check_user
 )
-@cython.locals(is_register=bint, as_registrar=bint, user=User, throttle=PasswordThrottle)
-cdef object _try_authenticate_fast(ProxyRequest request, bytes realm, object use_401_challenge, bint check_user)
 @cython.locals(worker=WorkerContext, result=RegisterResult, feature=Feature)
 cpdef save_and_respond(ProxyRequest request)
 cpdef bint save_without_response(ProxyRequest request) except -1

@@ -19,11 +19,8 @@ from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
-from proxy.features.auth.authentication import Authentication, challenge_for_credentials
-from proxy.features.auth.sender import authenticate, record_billing_account
-from proxy.features.auth.source_address import find_address_owner
-from proxy.features.auth.throttle import PasswordThrottle
-from proxy.features.auth.trunk_accounts import TrunkAccounts
+from proxy.features.auth.authentication import wait_for_user
+from proxy.features.auth.sender import start_authentication
 from proxy.features.b2bua.other_sites import join_remote_consultation
 from proxy.features.b2bua.refer_handler import accept_refer
 from proxy.features.gateways.failover import GatewayResult
@@ -44,14 +41,9 @@ from proxy.registrar.save import RegisterResult
 from proxy.script_tables.table import ScriptTable
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, ensure_str
-from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION
 from proxy.sip.uri import Uri
 
 if not cython.compiled:
-
-    def authenticate_fast(request: ProxyRequest, auth: Any, is_register: bool) -> User | None:
-        """Return None: the digest fast path exists only in compiled builds."""
-        return None
 
     def known(value: object) -> Generator[Any, Any, Any]:
         """Return `value` from an `await` without suspending."""
@@ -77,21 +69,16 @@ class DigestAuthAwaitable:
     _requires_matching_user: bool
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        user = _try_authenticate_fast(
-            self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user
+        request = self._request
+        request.has_unawaited_authorize = False
+        outcome = start_authentication(
+            request, self._realm, self._uses_www_authenticate, self._requires_matching_user, None, None
         )
-        if user is not NotImplemented:
-            if user is None:
-                return known(user)
-            if (public_user := get_with_settings(self._request.worker, user)) is not None:
-                return known(public_user)
-            return with_settings(self._request, _as_awaitable(user)).__await__()
-        awaitable = authenticate(self._request, self._realm, self._uses_www_authenticate, self._requires_matching_user)
-        return with_settings(self._request, awaitable).__await__()
-
-
-async def _as_awaitable(user: User) -> User:
-    return user
+        if outcome is None:
+            return known(None)
+        if isinstance(outcome, User) and (user := get_with_settings(request.worker, outcome)) is not None:
+            return known(user)
+        return with_settings(request, wait_for_user(outcome)).__await__()
 
 
 def make_authorization(
@@ -105,38 +92,6 @@ def make_authorization(
     awaitable._uses_www_authenticate = www
     awaitable._requires_matching_user = check_user
     return awaitable
-
-
-def _try_authenticate_fast(
-    request: ProxyRequest, realm: bytes | None, use_401_challenge: bool | None, check_user: bool
-) -> Any:
-    """Try to check a request's digest credentials at once, without a database lookup.
-
-    This is the fast path of `Request.authorize`. Return the user if the credentials are accepted,
-    and None if the request had no credentials and was challenged. Return `NotImplemented` in all
-    other cases, which need the full check in `authenticate`.
-    """
-    request.has_unawaited_authorize = False
-    auth = request.worker.features.get(Authentication)
-    if auth is None or request.forwarded_by is not None:
-        return NotImplemented
-    is_register = request.method == "REGISTER"
-    as_registrar = is_register if use_401_challenge is None else bool(use_401_challenge)
-    if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
-        if not is_register and request.worker.features.get(TrunkAccounts) is not None and find_address_owner(request):
-            return NotImplemented
-        challenge_for_credentials(request, auth, realm, as_registrar, check_user)
-        return None
-    if not check_user or realm is not None or as_registrar != is_register:
-        return NotImplemented
-    throttle = request.worker.features.get(PasswordThrottle)
-    if throttle is not None and throttle.may_apply(request):
-        return NotImplemented
-    user = authenticate_fast(request, auth, is_register)
-    if user is None:
-        return NotImplemented
-    record_billing_account(request, user)
-    return user
 
 
 def save_and_respond(request: ProxyRequest) -> None:

@@ -4,14 +4,18 @@
 verify the response, record the nonce use, and check that the user owns the address. Neither the
 response nor its timing reveals whether a user exists: an unknown user gets dummy HA1 values, and
 the same hashes are computed.
+
+It is no coroutine, because nearly all users are cached, and coroutines would cost as much as the steps themselves.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
 from functools import partial
 from typing import Any
+
+import cython
 
 from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, describe_offender, is_anonymous_uri
@@ -55,9 +59,20 @@ from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
-from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
+from proxy.sip.header_ids import (
+    AUTHORIZATION,
+    DIVERSION,
+    P_ASSERTED_IDENTITY,
+    P_PREFERRED_IDENTITY,
+    PROXY_AUTHORIZATION,
+    REMOTE_PARTY_ID,
+    USER_AGENT,
+)
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal, uri_with
+
+if not cython.compiled:
+    from proxy.sip.grammar import contains_text
 
 RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
@@ -66,6 +81,9 @@ _MD5_ONLY_USER_AGENTS = re.compile(
     rb"baresip v([0-2]|3\.(\d|1[01]))\.|PJSUA v([01]\.|2\.(\d|10)(\D|$))|Janus WebRTC |Twinkle/|agent-transport/"
 )
 _MD5_ONLY_PREFIXES = (b"baresip", b"PJSUA", b"Janus", b"Twinkle", b"agent-")  # faster to test
+
+# A user; None if the request was challenged or rejected; or a coroutine that waits for the database and returns either.
+AuthOutcome = User | None | Coroutine[Any, Any, User | None]
 
 
 class AuthenticationRules:
@@ -113,8 +131,6 @@ class Authentication(Feature):
         self.used_nonces = used_nonces
         self.user_lookup = user_lookup
         self.digest_verifier = DigestVerifier()
-        # the compiled fast path (`DigestFastPath`), created on first use
-        self.digest_fast_path: Any = None
         # the algorithms for which at least one user has an HA1
         self.offered_algorithms = rules.algorithms
 
@@ -383,10 +399,7 @@ class Authentication(Feature):
         method = request.method.encode()
         body = request.message.body if credentials.qop == 2 else b""
         is_correct = self.digest_verifier.is_response_correct(credentials, method, body, get_ha1(record, kind))
-        if record and not has_ha1(record, kind):
-            request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
-            return False
-        return is_correct and subscriber_lookup_result.lookup_status == RESULT_FOUND
+        return is_correct and has_ha1(record, kind)
 
     def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedUserQueryResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
@@ -433,6 +446,7 @@ class Authentication(Feature):
             request.failure_cause = causes.UNKNOWN_USER
         elif not has_ha1(cached_result.encoded_rows, HASH_BY_ALGORITHM[credentials.algorithm]):
             request.failure_cause = causes.MISSING_HASH
+            request.worker.counters.add(AUTH_NO_HA1_FOR_ALGORITHM, 1)
         if not self._has_only_weaker_ha1(cached_result, credentials):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
@@ -492,25 +506,19 @@ class Authentication(Feature):
         name@domain.
         """
         rules = self.rules
-        return SubscriberQuery(
-            username,
-            realm,
-            domain,
-            use_domain=rules.use_domain,
-            calculate_ha1=rules.calculate_ha1 and not self.uses_policy_passwords,
-            full_name=username_with_domain,
-        )
+        calculates_ha1 = rules.calculate_ha1 and not self.uses_policy_passwords
+        return SubscriberQuery(username, realm, domain, rules.use_domain, calculates_ha1, username_with_domain)
 
     def consume_credentials(self, request: ServerRequest, realm: bytes) -> None:
-        """Remove the digest credentials for `realm` from a request before it is forwarded (RFC 3261 §22.3)."""
+        """Remove the verified credentials for `realm` from a request before it is forwarded (RFC 3261 §22.3)."""
         message = request.message
-        for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
-            index = message.first_header_index(header)
-            while index >= 0:
-                credentials = parse_credentials(message.value(index))
-                if credentials is not None and credentials.realm == realm:
-                    request.forwarding.header_changes().set_line_value(index, None)
-                index = message.next_header_index(index)
+        indexes = message.header_indexes_by_name(b"Proxy-Authorization")
+        indexes += message.header_indexes_by_name(b"Authorization")
+        for index in indexes:
+            # A single line is the one that has been verified.
+            credentials = None if len(indexes) == 1 else parse_credentials(message.value(index))
+            if len(indexes) == 1 or (credentials is not None and credentials.realm == realm):
+                request.forwarding.header_changes().set_line_value(index, None)
 
     # -- address ownership ----------------------------------------------------------------------
 
@@ -519,6 +527,8 @@ class Authentication(Feature):
 
         With `use_domain`, only a user who is stored under a realm that is no domain of ours exists in several domains.
         """
+        if uri.host == user.realm and uri.host == user.domain:
+            return True
         domains = request.worker.registrar.rules.domains
         uri_domain, user_domain = domains.local_domain_for_host(uri.host), domains.local_domain_for_host(user.domain)
         if self.rules.use_domain and user_domain and not is_ip_address(user_domain) and uri_domain != user_domain:
@@ -575,10 +585,9 @@ def _supports_only_md5(message: Message) -> bool:
 
 def _user_part_equals(user: bytes, name: bytes) -> bool:
     """Return True if a URI's user part equals `name`, ignoring escaping (RFC 3261 §19.1.4)."""
-    unescaped = unescape_user(user)
-    if unescaped == name and b"%" not in name:
+    if user == name and not contains_text(name, b"%"):
         return True
-    return unescaped == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
+    return unescape_user(user) == unescape_user(escape_user(name))  # ü is %C3%BC in a URI, and % is %25
 
 
 def _uri_to_check_for_ownership(request: ServerRequest) -> Uri:
@@ -624,62 +633,141 @@ def challenge_for_credentials(
         auth.challenge(request, as_registrar, realm or auth.realm_for_uri(request, uri), False)
 
 
-async def authorize(
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
+class DigestAttempt:
+    """A request's credentials, whose nonce is valid, and what the policy requires of them."""
+
+    request: ServerRequest
+    auth: Authentication
+    as_registrar: bool
+    check_user: bool
+    uri: Uri  # which the user must own
+    credentials: Credentials
+    expected_realm: bytes
+    domain: bytes
+    nonce_issued_ms: int
+
+
+def authorize(
     request: ServerRequest,
     auth: Authentication,
     realm: bytes | None,
     as_registrar: bool,
     check_user: bool,
     password: bytes | None = None,
-) -> User | None:
-    """Authenticate a request by digest and return its user. On failure, reply 401, 407, 403 or 503
-    and return None. `as_registrar` selects 401 instead of 407. With `check_user`, the user must own
-    the request's From (or, for a REGISTER, To) address. A given `password` is used instead of the
-    stored one.
+) -> AuthOutcome:
+    """Authenticate a request by digest. On failure, reply 401, 407, 403 or 503.
+
+    `as_registrar` selects 401 instead of 407. With `check_user`, the user must own the request's From (or, for a
+    REGISTER, To) address. A given `password` is used instead of the stored one.
     """
-    worker = request.worker
-    uri = _uri_to_check_for_ownership(request)
-    is_register = request.method == "REGISTER"
-    if check_user and not is_register and not worker.registrar.rules.domains.is_local_host(uri.host):
-        uri = move_to_dialled_domain(request, uri)
+    attempt = _read_attempt(request, auth, realm, as_registrar, check_user)
+    if attempt is None:
+        return None
+    user = _verify_cached_password(attempt) if password is None else None
+    return _authorize_uncached(attempt, password) if user is None else _admit(attempt, user)
+
+
+async def wait_for_user(outcome: AuthOutcome) -> User | None:
+    """Return the user of an authentication, once it has ended."""
+    return outcome if outcome is None or isinstance(outcome, User) else await outcome
+
+
+def _read_attempt(
+    request: ServerRequest, auth: Authentication, realm: bytes | None, as_registrar: bool, check_user: bool
+) -> DigestAttempt | None:
+    """Find a request's credentials and validate their nonce. Challenge and return None if they are not usable."""
+    worker, header = request.worker, AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
     domain = realm or b""  # a realm named by the policy is also the domain of its users
-    realm = realm or auth.realm_for_uri(request, uri)
-    header = AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION
-    credentials = auth.find_credentials(request, header, realm, uri)
+    if not request.message.has(header):
+        challenge_for_credentials(request, auth, domain, as_registrar, check_user)
+        return None
+    uri = _uri_to_check_for_ownership(request)
+    if check_user and request.method != "REGISTER" and not worker.registrar.rules.domains.is_local_host(uri.host):
+        uri = move_to_dialled_domain(request, uri)
+    expected_realm = realm or auth.realm_for_uri(request, uri)
+    credentials = auth.find_credentials(request, header, expected_realm, uri)
     if credentials is None or not auth.has_acceptable_qop_and_digest_uri(request, credentials):
         challenge_for_credentials(request, auth, domain, as_registrar, check_user)
         return None
-    expected_realm, realm = realm, credentials.realm
     if auth.challenge_watch is not None:
         auth.challenge_watch.on_credentials(request)
-    issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
+    issued_ms = auth.nonce_issued_ms(credentials, credentials.realm, request.source.host)
     if issued_ms == 0:
-        auth.challenge(request, as_registrar, realm, False)
+        auth.challenge(request, as_registrar, credentials.realm, False)
         return None
     # A resumed request has passed the nonce checks before, possibly on another node.
-    is_resumed = request.is_resumed_after_takeover
-    if not is_resumed and not auth.nonce_issuer.is_fresh(issued_ms, worker.wall_ms):
+    if not request.is_resumed_after_takeover and not auth.nonce_issuer.is_fresh(issued_ms, worker.wall_ms):
         worker.counters.add(AUTH_STALE_NONCES, 1)
-        auth.challenge(request, as_registrar, realm, True)
+        auth.challenge(request, as_registrar, credentials.realm, True)
         return None
-    domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
-    user = await _verify_password(request, auth, credentials, domain, password)
-    if user is None:
-        _announce_rejection(request)
-        if not _is_replied_or_passed_to_other_worker(request):
-            worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
-            auth.rechallenge(request, credentials, as_registrar, expected_realm)
+    attempt = DigestAttempt.__new__(DigestAttempt)
+    attempt.request = request
+    attempt.auth = auth
+    attempt.as_registrar = as_registrar
+    attempt.check_user = check_user
+    attempt.uri = uri
+    attempt.credentials = credentials
+    attempt.expected_realm = expected_realm
+    attempt.domain = domain or auth.subscriber_domain_for_uri(request, uri, credentials.realm)
+    attempt.nonce_issued_ms = issued_ms
+    return attempt
+
+
+def _verify_cached_password(attempt: DigestAttempt) -> User | None:
+    """Return the user if the cache proves the password, and no limit or suspension applies. This rejects nothing."""
+    request, auth, credentials = attempt.request, attempt.auth, attempt.credentials
+    throttle = request.worker.features.get(PasswordThrottle)
+    if throttle is not None and throttle.may_apply(request):
         return None
-    if not is_resumed and not _accept_nonce_use(request, auth, credentials, issued_ms, as_registrar):
+    query = auth.build_subscriber_query(credentials.username, credentials.realm, attempt.domain)
+    cached = auth.user_lookup.get_cached(query)
+    if cached is None or not auth.verify_digest_response(request, credentials, cached):
         return None
-    if check_user and not await _require_own_address(request, auth, user, uri, is_register):
+    return None if is_suspended(cached.encoded_rows) else User(query.username, query.realm, query.domain)
+
+
+async def _authorize_uncached(attempt: DigestAttempt, password: bytes | None) -> User | None:
+    """Continue with a password that the cache has not proved."""
+    request, auth = attempt.request, attempt.auth
+    user = await _verify_password(request, auth, attempt.credentials, attempt.domain, password)
+    if user is not None:
+        return await wait_for_user(_admit(attempt, user))
+    _announce_rejection(request)
+    if not _is_replied_or_passed_to_other_worker(request):
+        request.worker.counters.add(AUTH_WRONG_CREDENTIALS, 1)
+        auth.rechallenge(request, attempt.credentials, attempt.as_registrar, attempt.expected_realm)
+    return None
+
+
+def _admit(attempt: DigestAttempt, user: User) -> AuthOutcome:
+    """Apply the checks that follow a correct password."""
+    request = attempt.request
+    if not request.is_resumed_after_takeover and not _accept_nonce_use(attempt):
         return None
-    worker.counters.add(AUTH_ACCEPTED, 1)
-    if not is_register:
-        auth.consume_credentials(request, realm)
-    if check_user and not is_register:
-        remove_number_from_anonymous_from(request, user)
+    if attempt.check_user and not _claims_only_own_address(request, attempt.auth, user, attempt.uri):
+        return _admit_alias(attempt, user)
+    return _accept(attempt, user)
+
+
+async def _admit_alias(attempt: DigestAttempt, user: User) -> User | None:
+    return _accept(attempt, user) if await _require_alias(attempt.request, attempt.auth, user, attempt.uri) else None
+
+
+def _accept(attempt: DigestAttempt, user: User) -> User:
+    request = attempt.request
+    request.worker.counters.add(AUTH_ACCEPTED, 1)
+    if request.method != "REGISTER":
+        attempt.auth.consume_credentials(request, attempt.credentials.realm)
+        if attempt.check_user and _may_be_anonymous(request.message):
+            remove_number_from_anonymous_from(request, user)
     return user
+
+
+def _may_be_anonymous(message: Message) -> bool:
+    return contains_text(message.from_uri.lower(), b".invalid")
 
 
 async def admit_without_digest(
@@ -705,7 +793,7 @@ async def admit_without_digest(
         is_own_host = is_ip_address(uri.host) or not request.worker.registrar.rules.domains.is_local_host(uri.host)
         if is_own_host and uri.is_sip and b":" not in user.domain and not is_anonymous_uri(uri):
             uri = parse_uri(uri_with(uri, None, user.domain, None))  # a PBX need not know its domain
-        if not await _require_own_address(request, auth, user, uri, False):
+        if not (_claims_only_own_address(request, auth, user, uri) or await _require_alias(request, auth, user, uri)):
             return None
         remove_number_from_anonymous_from(request, user)
     return user
@@ -718,16 +806,15 @@ def _announce_rejection(request: ServerRequest) -> None:
         announcer.announce(request)
 
 
-def _accept_nonce_use(
-    request: ServerRequest, auth: Authentication, credentials: Credentials, issued_ms: int, as_registrar: bool
-) -> bool:
+def _accept_nonce_use(attempt: DigestAttempt) -> bool:
     """Record the use of a nonce. Respond and return False if it may be a replay or cannot be recorded."""
-    verdict = auth.record_nonce_use(request, credentials, issued_ms)
+    request = attempt.request
+    verdict = attempt.auth.record_nonce_use(request, attempt.credentials, attempt.nonce_issued_ms)
     if verdict < 0:
         _reply_auth_unavailable(request)
     elif not verdict:
         request.worker.counters.add(AUTH_REPLAYS, 1)
-        auth.challenge(request, as_registrar, credentials.realm, True)
+        attempt.auth.challenge(request, attempt.as_registrar, attempt.credentials.realm, True)
     return verdict > 0
 
 
@@ -818,19 +905,36 @@ async def _authenticate_user(
     return None
 
 
-async def _require_own_address(
-    request: ServerRequest, auth: Authentication, user: User, uri: Uri, is_register: bool
-) -> bool:
-    """Return True if `user` may send a request as `uri`, or is a PBX account, whose caller ID is corrected instead.
+def _is_own_or_anonymous(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
+    """Return True for a user's own URI, and for an anonymous caller, who has no AoR that could be checked."""
+    return auth.is_uri_of_user(request, user, uri) or (request.method != "REGISTER" and is_anonymous_uri(uri))
+
+
+def _claims_only_own_address(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
+    """Return True if `user` may send a request as `uri` whatever the database says."""
+    if not _is_own_or_anonymous(request, auth, user, uri):
+        return False
+    if not request.forwarding.is_invite or request.in_dialog:
+        return True
+    message = request.message
+    received = claimed_caller_uri(message) or uri  # before `move_to_dialled_domain`
+    has_further_identity = (
+        message.has(P_ASSERTED_IDENTITY)
+        or message.has(P_PREFERRED_IDENTITY)
+        or message.has(REMOTE_PARTY_ID)
+        or message.has(DIVERSION)
+    )
+    return received.host == uri.host and not (has_further_identity and claims_further_number(message))
+
+
+async def _require_alias(request: ServerRequest, auth: Authentication, user: User, uri: Uri) -> bool:
+    """Return True if the database allows `user` to send a request as `uri`. A PBX account's caller ID is corrected.
 
     Otherwise reject the request with 403, or with 503 if the database lookup failed, and return False.
     """
     is_call = request.forwarding.is_invite and not request.in_dialog
-    received = (claimed_caller_uri(request.message) if is_call else None) or uri  # before `move_to_dialled_domain`
-    # an anonymous caller has no AoR whose ownership could be checked
-    is_owner: bool | None = auth.is_uri_of_user(request, user, uri) or (not is_register and is_anonymous_uri(uri))
-    if is_owner and received.host == uri.host and not (is_call and claims_further_number(request.message)):
-        return True
+    received = (claimed_caller_uri(request.message) if is_call else None) or uri
+    is_owner: bool | None = _is_own_or_anonymous(request, auth, user, uri)
     if not request.ensure_transaction():
         return False
     if not is_owner:

@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.core.signing.signer cimport format_fixed_width_hex, matches_hex16
 from proxy.core.signing.siphash cimport SipHash, siphash
-from proxy.sip.grammar cimport slice_bytes, word_at
+from proxy.sip.grammar cimport parse_hex, slice_bytes, word_at
 
 cdef extern from *:
     """

@@ -27,7 +27,7 @@ _mac_hasher = SipHash()
 
 if not cython.compiled:
     from proxy.core.signing.signer import matches_hex16
-    from proxy.sip.grammar import slice_bytes, word_at
+    from proxy.sip.grammar import parse_hex, slice_bytes, word_at
 
     def fold_multiply(a: int, b: int) -> int:
         """Multiply two 64-bit numbers and XOR the two halves of the 128-bit product."""
@@ -88,13 +88,13 @@ class DigestNonceIssuer:
         head = slice_bytes(nonce, 0, 28)
         if not matches_hex16(nonce, 28, self._mac(head, realm, algorithm, source)):
             return 0
-        return int(head[:12], 16)
+        return parse_hex(nonce, 0, 12)
 
     def was_issued_by_this_node(self, nonce: bytes) -> bool:
         """Return True if this node issued the nonce, or if this node's nonces carry no node ID.
         Only then does this node check the nonce for replay.
         """
-        return self.node_id == 0 or int(nonce[12:16], 16) == self.node_id
+        return self.node_id == 0 or parse_hex(nonce, 12, 16) == self.node_id
 
     def is_fresh(self, issued_ms: int, now_ms: int) -> bool:
         """Return True if a nonce issued at `issued_ms` has not expired."""
@@ -127,5 +127,5 @@ class DigestNonceIssuer:
 
 def nonce_serial(nonce: bytes) -> int:
     """Return the non-zero serial number under which a valid nonce's use is recorded."""
-    serial = int(nonce[12:28], 16)
+    serial = parse_hex(nonce, 12, 28)
     return serial if serial else 1

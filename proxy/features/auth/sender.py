@@ -8,7 +8,7 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
-from proxy.features.auth.authentication import Authentication, authorize
+from proxy.features.auth.authentication import Authentication, AuthOutcome, authorize, wait_for_user
 from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.source_address import (
     authorize_by_address,
@@ -19,7 +19,8 @@ from proxy.features.auth.source_address import (
 )
 from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
-from proxy.features.auth.trunk_accounts import TrunkAccounts
+from proxy.features.auth.trunk_accounts import AddressOwner, TrunkAccounts
+from proxy.sip.header_ids import PROXY_AUTHORIZATION
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
@@ -55,32 +56,92 @@ async def authenticate(
         password: The password to verify the credentials against. No subscriber is then looked up.
         algorithms: The names of the digest algorithms to offer and accept, or None for the configured ones.
     """
+    return await wait_for_user(
+        start_authentication(request, realm, use_www_authenticate, must_own_uri, password, algorithms)
+    )
+
+
+def start_authentication(
+    request: ProxyRequest,
+    realm: bytes | None,
+    use_www_authenticate: bool | None,
+    must_own_uri: bool,
+    password: bytes | None,
+    algorithms: Iterable[str] | None,
+) -> AuthOutcome:
+    """Do the work of `authenticate` as far as is possible without waiting."""
     auth = request.worker.features.get(Authentication)
     if auth is None:
         raise RuntimeError("authorize() needs [auth] enabled = true")
     if request.forwarded_by is not None:
         remove_tech_prefix_from_target(request, request.forwarded_by)
-        return await _unless_suspended(request, auth, request.forwarded_by)
+        return _unless_suspended(request, auth, request.forwarded_by)
     # An ACK repeats its INVITE's credentials (RFC 3261 §22.1), which would count as wrong.
     if request.method == "ACK":
         return None
+    as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
     if algorithms is not None:
         auth = auth.restrict_to(algorithms)
-    elif request.method == "REFER" and password is None and (known := await find_known_transferor(request, auth)):
+    elif request.method == "REFER" and password is None:
+        return _identify_transferor(request, auth, realm, as_registrar, must_own_uri)
+    return _identify_sender(request, auth, realm, as_registrar, must_own_uri, password)
+
+
+async def _identify_transferor(
+    request: ProxyRequest, auth: Authentication, realm: bytes | None, as_registrar: bool, must_own_uri: bool
+) -> User | None:
+    if known := await find_known_transferor(request, auth):
         return await _unless_suspended(request, auth, known)
-    as_registrar = request.method == "REGISTER" if use_www_authenticate is None else use_www_authenticate
-    owner = None if password is not None else find_address_owner(request)
-    if owner is not None:
-        if not request.ensure_transaction():
-            return None
-        remove_tech_prefix(request, owner.prefix)
-    if owner is not None and not await is_from_other_user(request, auth, owner.aor):
-        user = await authorize_by_address(request, auth, owner, must_own_uri)
+    return await wait_for_user(_identify_sender(request, auth, realm, as_registrar, must_own_uri, None))
+
+
+def _identify_sender(
+    request: ProxyRequest,
+    auth: Authentication,
+    realm: bytes | None,
+    as_registrar: bool,
+    must_own_uri: bool,
+    password: bytes | None,
+) -> AuthOutcome:
+    """Authenticate by source address or by digest, and record the user."""
+    may_be_trunk = password is None and request.method != "REGISTER" and not request.message.has(PROXY_AUTHORIZATION)
+    has_trunks = may_be_trunk and request.worker.features.get(TrunkAccounts) is not None
+    owner = find_address_owner(request) if has_trunks else None
+    outcome: AuthOutcome
+    if owner is None:
+        outcome = authorize(request, auth, realm, as_registrar, must_own_uri, password)
     else:
-        user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
+        outcome = _authorize_trunk(request, auth, owner, realm, as_registrar, must_own_uri)
+    if outcome is None or isinstance(outcome, User):
+        return _record_sender(request, auth, outcome)
+    return _record_sender_later(request, auth, outcome)
+
+
+async def _authorize_trunk(
+    request: ProxyRequest,
+    auth: Authentication,
+    owner: AddressOwner,
+    realm: bytes | None,
+    as_registrar: bool,
+    must_own_uri: bool,
+) -> User | None:
+    """Authenticate a request from a user's source address. Another user at that address needs a digest."""
+    if not request.ensure_transaction():
+        return None
+    remove_tech_prefix(request, owner.prefix)
+    if await is_from_other_user(request, auth, owner.aor):
+        return await wait_for_user(authorize(request, auth, realm, as_registrar, must_own_uri))
+    return await authorize_by_address(request, auth, owner, must_own_uri)
+
+
+async def _record_sender_later(request: ProxyRequest, auth: Authentication, outcome: AuthOutcome) -> User | None:
+    return _record_sender(request, auth, await wait_for_user(outcome))
+
+
+def _record_sender(request: ProxyRequest, auth: Authentication, user: User | None) -> User | None:
     if user is not None:
         record_billing_account(request, user)
-        if request.method == "INVITE" and not request.in_dialog:
+        if request.forwarding.is_invite and not request.in_dialog:
             _allow_emergency_call_back(request, auth, user)
     return user
 

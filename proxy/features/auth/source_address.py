@@ -35,7 +35,7 @@ def find_address_owner(request: ProxyRequest) -> AddressOwner | None:
     trunks, message = request.worker.features.get(TrunkAccounts), request.message
     if trunks is None or request.method == "REGISTER" or message.has(PROXY_AUTHORIZATION) or message.has(AUTHORIZATION):
         return None
-    if trunks.last_checked_request is not message:  # `must_authenticate` and both paths of `authorize` ask in turn
+    if trunks.last_checked_request is not message:  # `must_authenticate` and `authorize` ask in turn
         owners = [] if is_browser(request.source) else trunks.list_address_owners(request.source.host)
         trunks.last_address_owner = _select_owner(request, owners) if owners else None
         trunks.last_checked_request = message

@@ -4,12 +4,12 @@ A record is a one-byte presence bitmap followed by 80 bytes of HA1 values. A pla
 hashed when it is read and never stored, so verification costs the same for any column layout and
 the shared file exposes no password.
 
-A suspended user's record is one byte longer. The fast path and older versions therefore do not accept it.
+A suspended user's record is one byte longer.
 """
 
 from __future__ import annotations
 
-from binascii import unhexlify
+from binascii import hexlify, unhexlify
 
 from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 
@@ -93,4 +93,4 @@ def get_ha1(record: bytes, hash_index: int) -> bytes:
     if not has_ha1(record, hash_index):
         return DUMMY_HA1S[hash_index]
     start = 1 if hash_index == 0 else 17 if hash_index == 1 else 49
-    return record[start : start + _HA1_SIZES[hash_index]].hex().encode()
+    return hexlify(record[start : start + _HA1_SIZES[hash_index]])

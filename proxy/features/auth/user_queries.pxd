@@ -16,6 +16,10 @@ cdef class SubscriberQuery(UserQuery):
     cdef readonly bint calculate_ha1
 
 
+@cython.locals(key=bytes)
+cpdef bytes subscriber_cache_key(bytes username, bytes realm, bytes domain, bytes username_with_domain)
+
+
 @cython.final
 cdef class AliasQuery(UserQuery):
     cdef readonly bytes user

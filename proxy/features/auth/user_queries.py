@@ -56,9 +56,8 @@ class SubscriberQuery(UserQuery):
         username: bytes,
         realm: bytes,
         domain: bytes = b"",
-        *,
-        use_domain: bool,
-        calculate_ha1: bool,
+        use_domain: bool = True,
+        calculate_ha1: bool = False,
         full_name: bytes = b"",
     ) -> None:
         self.kind = SUBSCRIBER_QUERY_KIND

@@ -27,39 +27,39 @@ pytestmark = pytest.mark.slow
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 INSTRUCTION_LIMITS = {
-    "options": 13_690,
-    "register": 22_580,
-    "digest": 33_680,
-    "yealink": 34_250,
-    "call@2": 131_700,
-    "between": 496_100,
-    "provider-carrier": 345_000,
-    "service-carrier": 630_000,
-    "tcp-call": 188_700,
+    "options": 14_600,
+    "register": 31_500,
+    "digest": 62_700,
+    "yealink": 62_300,
+    "call@2": 169_800,
+    "between": 542_300,
+    "provider-carrier": 416_700,
+    "service-carrier": 700_900,
+    "tcp-call": 233_000,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
     INSTRUCTION_LIMITS |= {
-        "restarted": 22_580,
-        "zoiper": 33_570,
-        "call": 107_900,
-        "tracked": 170_100,
-        "hidden": 397_000,
-        "provider-phone": 311_600,
-        "service-phone": 454_000,
-        "media": 742_500,
-        "trunk": 296_200,
-        "tcp-refresh": 32_600,
+        "restarted": 47_700,
+        "zoiper": 63_400,
+        "call": 147_100,
+        "tracked": 212_300,
+        "hidden": 436_000,
+        "provider-phone": 379_900,
+        "service-phone": 522_600,
+        "media": 942_300,
+        "trunk": 344_800,
+        "tcp-refresh": 37_500,
     }
 if IS_FULL_SIZE and shutil.which("rtpengine"):
-    INSTRUCTION_LIMITS["moved-call"] = 4_080_000
+    INSTRUCTION_LIMITS["moved-call"] = 4_840_000
 
 
-# For single messages. Cache lines and objects are 3 % above the measured count, and the others are exact.
-FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "objects", "encodings", "writes", "wakeups", "system_calls")
+# For single messages. Cache lines are 3 % above the measured count, and the others are exact.
+FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (37_810, 27_990, 1_233, 17, 15, 19, 51),
-    "ping": (4_380, 2_700, 76, 2, 2, 4, 4),
-    "keepalive": (3_590, 2_680, 88, 0, 0, 3, 4),
+    "call": (37_810, 27_990, 17, 15, 19, 51),
+    "ping": (4_380, 2_700, 2, 2, 4, 4),
+    "keepalive": (3_590, 2_680, 0, 0, 3, 4),
 }
 
 
@@ -103,7 +103,7 @@ def test_no_single_message_exceeds_its_footprint_limits(tmp_path):
                 operation: counts
                 for operation, (counts, *_) in measure_footprints([*excessive], tmp_path, heap_layout).items()
                 if any(map(operator.gt, map(counts.get, FOOTPRINT_COLUMNS), FOOTPRINT_LIMITS[operation]))
-                or not counts["objects"]
+                or not counts["code_lines"]
             }
     assert not excessive
 

@@ -505,7 +505,7 @@ def test_repeated_conflicts_give_503(registrar):
 
 def test_lock_timeout_gives_no_response(registrar):
     table = registrar.table
-    for cseq in (1, 2):  # the second REGISTER takes the refresh fast path, if it is compiled
+    for cseq in (1, 2):  # a new binding, and then a refresh
         before = registrar.bindings()
         table.lock_stripe(table.hash_key(AOR) & table.lock_stripe_mask)
         assert registrar.register(C1, cseq=cseq).status == 0

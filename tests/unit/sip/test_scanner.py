@@ -197,7 +197,7 @@ def test_no_other_byte_matches_a_hyphen_in_a_header_name(number):
         parse(wire(text + "\n" + h.HEADER_NAMES[number].decode().replace("-", "\r") + ": x\n"))
 
 
-# The Via and address fast paths either match the general scanners or fall back to them.
+# The compiled Via and address scanners give the same results as their Python sources.
 
 
 MESSAGE = """
@@ -219,24 +219,10 @@ PARAMS = (
 NAMES = ("", '"A B" ', '"A"', '"A\\"" ', "Alice ", '"A"  ', '"A', '"" ', "A, B ")
 URIS = ("<sip:a@b>", "<sip:>", "<sip:b", "<SIP:a@b>", "<sips:a@b>", "<tel:1>", "sip:a@b", "<sip:a;x=y>")
 TAGS = (*(";tag=1", "", ";tag=", ';tag="1"', ";TAG=1", ";tag=1;x=y", ";x;tag=2", "; tag=1"), *(";tag=1 ", ",<sip:c>"))
-SLOTS = {
-    "via_offsets": (0, 1, 2, 3, 4, 12, 13, 14, (5, 6), (7, 8, 19), (9, 10, 11), (15, 16), (17, 18)),
-    "from_offsets": (0, 1, 2, 3, 4, 5, 8, 9, (6, 7), (10, 11), (12, 13), (14, 15), (16, 17)),
-}
-SLOTS["to_offsets"] = SLOTS["from_offsets"]
 
 
 @pytest.fixture(scope="module")
-def general() -> dict[str, ModuleType]:
-    """Load the parser sources with the fast paths disabled."""
-    modules = load_pure("proxy.sip", ["values", "message"])
-    modules["values"]._scan_via_fast = lambda *arguments: -1
-    modules["values"]._scan_name_addr_fast = lambda *arguments: False
-    return modules
-
-
-@pytest.fixture(scope="module")
-def fast() -> dict[str, ModuleType]:
+def pure() -> dict[str, ModuleType]:
     return load_pure("proxy.sip", ["values", "message"])
 
 
@@ -270,35 +256,9 @@ def parsed(parse: Callable[[bytes], Any], data: bytes) -> Any:
         return error.status, error.reason
 
 
-def read(module: ModuleType, data: bytes) -> object:
-    """Return the parser's offsets slot by slot, with None for absent parameters."""
-    message = parsed(module.parse, data)
-    if isinstance(message, tuple):
-        return message
-    assert message.sent_by_and_branch() == message.sent_by() + b";branch=" + message.branch
-    offsets = []
-    for name, slots in SLOTS.items():
-        at = getattr(message, name)
-        for slot in slots:
-            if isinstance(slot, int):
-                offsets.append(at[slot])
-            else:
-                offsets.append([at[index] for index in slot] if at[slot[0]] >= 0 else None)
-    return offsets
-
-
-def test_fast_path_matches_the_general_scanners(general, fast):
-    accepted = 0
+def test_compiled_parser_matches_its_source(pure):
     for data in texts():
-        expected = read(general["message"], data)
-        assert read(fast["message"], data) == expected, data
-        accepted += isinstance(expected, list)
-    assert accepted > 500
-
-
-def test_compiled_parser_matches_the_general_scanners(general):
-    for data in texts():
-        result, expected = parsed(parse, data), parsed(general["message"].parse, data)
+        result, expected = parsed(parse, data), parsed(pure["message"].parse, data)
         if isinstance(expected, tuple):
             assert result == expected, data
             continue

@@ -122,16 +122,9 @@ class ForkTracker(ForkObserver):
                 branch.is_gateway = True
                 store_callee_trunk(fork.forwarding, dialog, branch)
 
-    def on_response(self, fork: BranchEventHandler, status: int, message: Message | None, branch: Branch) -> None:
-        """Update the dialog from a response that is forwarded upstream.
-
-        `message` is None for a 2xx to a non-INVITE request, where the status is enough.
-        """
+    def on_response(self, fork: BranchEventHandler, status: int, message: Message, branch: Branch) -> None:
+        """Update the dialog from a response that is forwarded upstream."""
         forwarding, client = fork.forwarding, branch.client_transaction
-        if message is None:
-            if forwarding.dialog is not None and forwarding.message.method == "BYE":
-                self.byes.on_forwarded_bye_result(forwarding, status, branch)
-            return
         dialog = self.reload_dialog(fork) if forwarding is None else forwarding.dialog
         if dialog is None or client is None:
             return

@@ -19,7 +19,7 @@ from proxy.dialog.legs.nat import host_of
 from proxy.dialog.view import Party
 from proxy.features.access.parties import may_act_as
 from proxy.features.access.payers import user_for_aor
-from proxy.features.auth.authentication import Authentication, authorize
+from proxy.features.auth.authentication import Authentication, authorize, wait_for_user
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
 from proxy.features.dialog_tracking.in_dialog.target_refresh import (
@@ -79,7 +79,7 @@ async def verify_sender(party: Party, policy: PolicyHandler, request: ProxyReque
         return
     if not request.ensure_transaction():  # it absorbs the ACK for the challenge
         return
-    user = await authorize(request, auth, None if auth.rules.realm else owner.realm, False, False)
+    user = await wait_for_user(authorize(request, auth, None if auth.rules.realm else owner.realm, False, False))
     if user is None:
         return
     if await may_act_as(request, user, aor):

@@ -92,7 +92,7 @@ def test_unknown_user_and_wrong_password_are_indistinguishable(world: AuthWorld)
         observed.append((response.status, [c._replace(nonce=b"") for c in challenges(response)]))
     assert observed[0] == observed[1]
     assert observed[0][0] == 401
-    assert worked[0] == worked[1] == 1
+    assert worked[0] == worked[1] == 2  # a wrong password is checked again on the path that rejects it
     assert world.count("sipherd:auth_wrong") == 4
 
 

@@ -1,7 +1,8 @@
-"""Tests that the digest fast path decides exactly like the general path, for any input."""
+"""A request gets the same response whether its user's password is cached or must be looked up."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -9,47 +10,50 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import sipherd
+from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.limits import counters
 from proxy.sip.message import Message
 from tests.support.calls.world import use_policy
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
 from tests.support.sizes import sized
 
-pytestmark = pytest.mark.compiled
+AUTH_COUNTERS = [name for name in counters.COUNTER_NAMES if "auth" in name and not re.search("fetch|wait", name)]
 
 
-async def fast_policy(request: sipherd.Request) -> None:
+async def register(request: sipherd.Request) -> None:
     if await request.authorize() is not None:
         request.save()
 
 
-async def general_policy(request: sipherd.Request) -> None:
-    """Authorize with an explicit realm, which forces the general path."""
-    if await request.authorize(realm="example.com") is not None:
-        request.save()
-
-
 class PathPair:
-    """Two nodes, one on the fast path and one on the general path, that get the same requests."""
+    """Two nodes, which get the same requests. One has alice's password in its cache, and the other never has."""
 
     def __init__(self, directory: Path, **rules: bytes) -> None:
         self.worlds = []
-        for name, policy in (("usual", fast_policy), ("general", general_policy)):
+        for name in ("cached", "uncached"):
             (directory / name).mkdir()
-            self.worlds.append(AuthWorld(directory / name, policy=policy, **rules))
+            self.worlds.append(AuthWorld(directory / name, policy=register, **rules))
         self.phone = Phone(self.worlds[0], b"alice", b"wonderland")
         text = self.phone.build_request(b"REGISTER")
         messages = [world.deliver(text, self.phone.source)[0].message for world in self.worlds]
         self.challenges = challenges(messages[0])
+        for world in self.worlds:
+            query = world.auth.build_subscriber_query(b"alice", b"example.com", b"example.com")
+            world.auth.user_lookup._start_query(query)
+
+    def forget_passwords(self) -> None:
+        for name in self.worlds[1].database.users:
+            self.worlds[1].auth.user_lookup.user_cache.invalidate(subscriber_cache_key(name, b"example.com", b"", b""))
 
     def compare_paths(self, headers: bytes, **options: bytes) -> int:
         """Send a REGISTER to both nodes, assert equal results and counters, and return the status."""
         self.phone.cseq += 1
         text = self.phone.build_request(b"REGISTER", headers, **options)
         results = []
+        self.forget_passwords()
         for world in self.worlds:
             (response,) = world.deliver(text, self.phone.source)
-            counted = [world.count(name) for name in counters.COUNTER_NAMES if "auth" in name]
+            counted = [world.count(name) for name in AUTH_COUNTERS]
             results.append((response.message.status, counted, world.location.count))
         assert results[0] == results[1], text
         return results[0][0]
@@ -90,20 +94,10 @@ def test_each_header_variant_gets_same_response_on_both_paths(path_pair, offer, 
         assert statuses == [200, 401], "the second request is a replay"
 
 
-@pytest.mark.parametrize("offer", [0, 1])
-def test_fast_path_computes_correct_digest(path_pair, offer):
-    """If it did not, the general path would recompute the digest and hide the bug."""
-    verifier = path_pair.worlds[0].auth.digest_verifier
-    for nc in range(1, 9):
-        before = verifier.hashes_computed_over_secrets
-        assert path_pair.compare_paths(path_pair.phone.authorization(path_pair.challenges[offer], nc=nc)) == 200
-        assert nc == 1 or verifier.hashes_computed_over_secrets == before, "the password is cached by then"
-
-
 @settings(max_examples=sized(60, full=200))
 @given(at=st.integers(0, 400), byte=st.integers(1, 255), offer=st.integers(0, 1))
 def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, at, byte, offer):
-    path_pair = PathPair(tmp_path_factory.mktemp("twins"))
+    path_pair = PathPair(tmp_path_factory.mktemp("nodes"))
     line = bytearray(path_pair.phone.authorization(path_pair.challenges[offer]))
     at %= len(line) - 2
     if byte not in b"\r\n":
@@ -111,7 +105,7 @@ def test_random_byte_change_gets_same_response_on_both_paths(tmp_path_factory, a
     path_pair.compare_paths(bytes(line))
 
 
-def test_other_aor_falls_back_to_general_path(path_pair):
+def test_user_may_register_only_the_own_aor(path_pair):
     line = path_pair.phone.authorization(path_pair.challenges[1])
     assert path_pair.compare_paths(line, to=b"sip:bob@example.com") == 403
     assert path_pair.compare_paths(
@@ -165,7 +159,7 @@ def test_unknown_user_gets_same_response_as_wrong_password(path_pair):
     assert path_pair.compare_paths(nobody, to=b"sip:nobody@example.com") == 401
 
 
-def test_locked_nonce_falls_back_to_general_path(path_pair):
+def test_locked_nonce_table_gives_503_and_does_not_use_up_the_nonce(path_pair):
     line = path_pair.phone.authorization(path_pair.challenges[1])
     sets = [512 * (1 + at) for at in range(path_pair.worlds[0].nonce_table.bucket_index_mask + 1)]
     for world in path_pair.worlds:
@@ -180,7 +174,7 @@ def test_locked_nonce_falls_back_to_general_path(path_pair):
 
 
 @pytest.mark.parametrize(("options", "status"), [({"realm": "other"}, 401), ({"www": False}, 407)])
-def test_fast_path_respects_realm_and_www_arguments(tmp_path, options, status):
+def test_realm_and_www_arguments_apply(tmp_path, options, status):
     path_pair = PathPair(tmp_path, realm=b"example.com")
 
     async def particular(request: sipherd.Request) -> None:
@@ -196,32 +190,27 @@ def test_fast_path_respects_realm_and_www_arguments(tmp_path, options, status):
 CALLEE = b"sip:100@198.51.100.20"
 
 
-async def default_call_policy(request: sipherd.Request) -> None:
+async def call(request: sipherd.Request) -> None:
     if user := await request.authorize():
         request.headers.add("X-Account", user.aor)
         request.relay()
 
 
-async def general_call(request: sipherd.Request) -> None:
-    if user := await request.authorize(realm="example.com"):
-        request.headers.add("X-Account", user.aor)
-        request.relay()
-
-
 class CallPathPair(PathPair):
-    """Two nodes whose policies authenticate and forward INVITEs, with the password in the cache."""
+    """Two nodes whose policies authenticate and forward INVITEs."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         assert self.compare_paths(self.phone.authorization(self.challenges[1])) == 200
-        for world, policy in zip(self.worlds, (default_call_policy, general_call), strict=True):
-            use_policy(world, policy)
+        for world in self.worlds:
+            use_policy(world, call)
         self.challenges = challenges(self.invite(b""))
 
     def invite(self, headers: bytes, method: bytes = b"INVITE", **options: bytes) -> Message:
         """Send a request to both nodes, assert that they send the same, and return that."""
         self.phone.cseq += 1
         text = self.phone.build_request(method, headers, uri=CALLEE, to=CALLEE, **options)
+        self.forget_passwords()
         one, other = (world.deliver(text, self.phone.source)[-1].message for world in self.worlds)
         assert one.data == other.data
         return one
@@ -231,21 +220,20 @@ class CallPathPair(PathPair):
 
 
 @pytest.mark.parametrize("offer", [0, 1])
-def test_call_is_verified_in_place_and_loses_its_credentials(tmp_path, offer):
+def test_verified_call_loses_its_credentials(tmp_path, offer):
     path_pair = CallPathPair(tmp_path)
-    before = path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets
     for nc, method in enumerate((b"INVITE", b"MESSAGE", b"INVITE"), 1):
         sender = b"sip:alice@example.com" + (b";user=phone" if nc == 3 else b"")
         sent = path_pair.invite(path_pair.authorization(offer, method, nc), method, sender=sender)
         assert sent.is_request
         assert sent.named(b"Proxy-Authorization") == []
         assert sent.named(b"X-Account") == [b"alice@example.com"]
-    assert path_pair.worlds[0].auth.digest_verifier.hashes_computed_over_secrets == before, "the fast path decided"
+    assert [len(world.database.queries) for world in path_pair.worlds] == [1, 5]
     assert path_pair.invite(path_pair.authorization(offer, nc=3)).status == 407, "a replay"
     assert path_pair.invite(path_pair.authorization(offer, b"MESSAGE", 4)).status == 407, "another method's digest"
 
 
-def test_call_with_unusual_identity_is_decided_like_the_general_path(tmp_path):
+def test_call_with_unusual_identity_gets_the_same_response(tmp_path):
     path_pair = CallPathPair(tmp_path)
     assert path_pair.invite(path_pair.authorization(), sender=b"sip:bob@example.com").status == 403
     as_registrar = path_pair.authorization(nc=2).removeprefix(b"Proxy-")
