@@ -20,6 +20,7 @@ from tests.process.cluster_harness import Pair, ServerFactory, has_binding, star
 from tests.support.servers.process_harness import Server, wait_for
 from tests.support.servers.push_service import App
 from tests.support.servers.stream_phone import StreamPhone
+from tests.support.sizes import sized
 from workers.control.reload import reload_server
 
 pytestmark = pytest.mark.compiled
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.compiled
 # time to repair changes lost while the nodes connect
 RESYNC_S = ClusterTimers().resync_interval_ms / 1_000 + WAIT_TIMEOUT_S
 DIALOGS = "[dialog]\nenabled = true\n"
+BACKUP_TAG = 'sharing_tag = "vip"\n'
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
 [[cluster.further]]
@@ -57,9 +59,9 @@ def fill_in_ports(nodes: dict[int, Server], ports: dict[int, int]) -> None:
 
 
 @pytest.fixture
-def homes(make_server: ServerFactory, ports: dict[int, int]) -> tuple[Server, Server]:
+def homes(make_server: ServerFactory, ports: dict[int, int], request: pytest.FixtureRequest) -> tuple[Server, Server]:
     pair = Pair(make_server)
-    more = HOMES + DIALOGS
+    more = HOMES + DIALOGS + getattr(request, "param", "")
     one, two = pair.node(1, pair.url(2), more), pair.node(2, pair.url(1), more)
     fill_in_ports({1: one, 2: two}, ports)
     return start_both(one, two)
@@ -108,6 +110,7 @@ def test_cancel_after_worker_crash_reaches_home_node(homes, ports):
         assert mobile.expect(method="CANCEL")
 
 
+@pytest.mark.parametrize("homes", sized([BACKUP_TAG], full=[BACKUP_TAG, ""]), indirect=True)
 def test_unreachable_home_node_times_out_after_two_seconds(homes, ports):
     one, two = homes
     with Phone("caller", ("127.0.0.1", one.port)) as caller:

@@ -204,6 +204,12 @@ class Config(SettingsSection):
         return self.cluster.anycast or self.dialog.sharing_tag in self.cluster.virtual_ips
 
     @property
+    def has_own_home(self) -> bool:
+        """True if `[cluster] homes` gives this node a SIP address that it shares with no peer."""
+        homes = [tuple(nodes) for cluster in self.cluster.clusters for nodes in cluster.homes.values()]
+        return (self.node.id,) in homes and not self.do_peers_receive_calls
+
+    @property
     def resets_lost_connections(self) -> bool:
         """True if this node resets the TCP connections of a failed peer when it takes over a sharing tag."""
         listen = self.listen

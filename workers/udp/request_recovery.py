@@ -71,6 +71,7 @@ class RequestRecoveryAfterCrash:
                 proxy_core, request_store.worker_pid, self._is_call_owned_by_this_worker
             )
             self.orphaned_call_takeover.virtual_ip_watcher = self.virtual_ip_watcher
+            self.orphaned_call_takeover.has_own_address = process_context.config.has_own_home
             proxy_core.worker.internal_message_handlers[InternalMessage.CALLS_ADOPTED] = lambda _: self._resume_all()
 
     def create_lease_fence(self) -> LeaseFence | None:

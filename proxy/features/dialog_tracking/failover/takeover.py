@@ -141,6 +141,7 @@ class CallSetupFailover:
         self.worker_started_ms = self.worker.wall_ms
         self.is_call_id_hash_of_this_worker = is_call_id_hash_of_this_worker
         self.virtual_ip_watcher: VirtualIpWatcher | None = None
+        self.has_own_address = False  # `[cluster] homes` gives this node a SIP address that no peer takes over
         self.invite_replays_by_dialog_key: dict[bytes, InviteRecoveryAfterTakeover] = {}  # replays in progress
         # calls that this node may have to resume again
         self.dialog_keys_to_resume: set[bytes] = set()
@@ -263,6 +264,8 @@ class CallSetupFailover:
         node's own address. The timeouts of such a call therefore take effect even if this node may
         be cut off from the network.
         """
+        if self.has_own_address:  # its calls' tag then selects only the node that writes their CDRs
+            return self.dialog_store.is_split_brain()
         return must_wait_for_487_at_ring_timeout(dialog) and self._may_responses_miss_this_node()
 
     def _may_responses_miss_this_node(self) -> bool:
