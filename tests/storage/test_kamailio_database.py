@@ -96,7 +96,7 @@ async def route(request):
     if host == "dialplan.example" and (found := request.translate(request.uri.user, plan=1)):
         result = found.number
     elif host == "address.example":
-        result = str(request.source_group)
+        result = str(-1 if request.source_group is None else request.source_group)  # as Kamailio reports it
     elif host == "routes.example" and (routes := request.routes(group=1)):
         result = routes.members[0].definition.uri[-4:]
     request.reply(200, result)
