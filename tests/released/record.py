@@ -2,6 +2,8 @@
 
 TREE is the release's compiled source tree; see `need_release` in .ci/prepare. The server gets the configuration of the
 newest recording, three phones and a call. It is then told to upgrade to a program that only copies what it hands over.
+
+That configuration sets many values. So `settings.jsonl` gets the handed-over settings of some that rely on defaults.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ import io
 import json
 import os
 import signal
+import subprocess
 import sys
 import tarfile
 import tempfile
@@ -32,6 +35,21 @@ for name, fd in json.loads(state)["files"].items():
 (copies / "state.json").write_bytes(state)
 raise SystemExit(1)
 """
+_SETTINGS_PROGRAM = """
+import json, sys
+from workers.settings.reloadable import restart_only_settings
+from workers.settings.sections import Config
+for line in sys.stdin:
+    config = json.loads(line)["config"]
+    print(json.dumps({"config": config, "settings": restart_only_settings(Config.model_validate(config))}))
+"""
+
+
+def _record_settings(tree: Path) -> None:
+    """Replace the settings of each configuration in `settings.jsonl` with those that a release compares."""
+    file = RECORDED / "settings.jsonl"
+    command = [sys.executable, "-c", _SETTINGS_PROGRAM]
+    file.write_bytes(subprocess.check_output(command, cwd=tree, input=file.read_bytes()))
 
 
 def _copy_running_server(tree: Path, directory: Path, config: str) -> dict[str, bytes]:
@@ -80,7 +98,8 @@ def _rename_installation(state: dict[str, Any], version: str) -> None:
 
 
 def main(tree: str, version: str) -> None:
-    """Write `running-VERSION.tar.xz`."""
+    """Write `running-VERSION.tar.xz` and `settings.jsonl`."""
+    _record_settings(Path(tree))
     with tarfile.open(max(RECORDED.glob("running-*.tar.xz"))) as newest:
         member = newest.extractfile("sipherd.toml")
         assert member is not None

@@ -15,6 +15,7 @@ SCRIPT_TABLES_SECTION_NAME: Final = "tables"
 
 # The defaults of 1.4 that a live upgrade may replace, because the new version adds the files and processes for them.
 _FORMER_DEFAULTS: Final[dict[tuple[str, str], object]] = {
+    ("cluster", "seed"): False,
     ("dialog", "enabled"): False,
     ("dialog", "cdr_file"): None,
     ("dialog", "sharing_tag"): "",
@@ -79,6 +80,9 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
             is_omitted = name not in getattr(config, section).model_fields_set
             if is_omitted and old.get(section, {}).get(name) == former_default:
                 del now[section][name]
+        for member, member_values in zip(config.cluster.further, now["cluster"]["further"], strict=True):
+            if "seed" not in member.model_fields_set:
+                del member_values["seed"]
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, {})
     names = sorted(tables.keys() | old_tables.keys())

@@ -26,6 +26,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.runtime.child import ChildProcessSpec
+from workers.settings.reloadable import restart_required_errors
 from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import ChildProcesses
@@ -147,6 +148,12 @@ def test_start_opens_the_registrations_and_calls_of_every_release(running):
     ((key, record),) = tables.dialogs.scan(0, 1_000)[0]
     assert [leg.is_confirmed for leg in decode_dialog_record(key, record).callees] == [True]
     assert not list(running.directory.glob("*.bad-*"))
+
+
+@pytest.mark.parametrize("line", (RECORDED / "settings.jsonl").read_text().splitlines(), ids=lambda line: line[11:30])
+def test_changed_default_does_not_prevent_the_upgrade(line):
+    recorded = json.loads(line)
+    assert restart_required_errors(recorded["settings"], Config.model_validate(recorded["config"])) == []
 
 
 def create_further_file(opening: TableSetupContext) -> shared_files.SharedByteString:
