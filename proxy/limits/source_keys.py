@@ -7,13 +7,12 @@ The key of an IPv6 network is its first 64 bits. An IPv4 or IPv4-mapped address 
 from __future__ import annotations
 
 import ipaddress
-import sys
 from collections.abc import Iterable
 from typing import Final
 
 _IPV4_SOURCE_KEY_PREFIX: Final = 0xFFFF << 32
-AF_INET6: Final = 10  # Linux
-_V4_MAPPED_PREFIX: Final = b"\0\0\xff\xff"  # prefix of an IPv4-mapped IPv6 address
+_AF_INET6: Final = 10  # Linux
+_V4_MAPPED_PREFIX: Final = 0xFFFF  # prefix of an IPv4-mapped IPv6 address
 _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX: Final = 1  # key of ::/64, because 0 marks an empty slot
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -34,12 +33,20 @@ def parse_source_key(text: str) -> int:
 
 def source_key_from_sockaddr(sockaddr: bytes) -> int:
     """Convert a raw sockaddr_in or sockaddr_in6 to the integer key used by flood protection."""
-    if int.from_bytes(sockaddr[:2], sys.byteorder) != AF_INET6:
-        return _IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[4:8], "big")
-    prefix = int.from_bytes(sockaddr[8:16], "big")
-    if prefix == 0 and sockaddr[16:20] == _V4_MAPPED_PREFIX:
-        return _IPV4_SOURCE_KEY_PREFIX | int.from_bytes(sockaddr[20:24], "big")
+    p = sockaddr
+    if p[0] != _AF_INET6:  # the family is little-endian
+        return _IPV4_SOURCE_KEY_PREFIX | _read_big_endian(p, 4, 8)
+    prefix = _read_big_endian(p, 8, 16)
+    if prefix == 0 and _read_big_endian(p, 16, 20) == _V4_MAPPED_PREFIX:
+        return _IPV4_SOURCE_KEY_PREFIX | _read_big_endian(p, 20, 24)
     return prefix or _SOURCE_KEY_FOR_ALL_ZERO_IPV6_PREFIX
+
+
+def _read_big_endian(p: bytes, start: int, end: int) -> int:
+    number = 0
+    for i in range(start, end):
+        number = number << 8 | p[i]
+    return number
 
 
 def format_source_key(source_key: int) -> str:

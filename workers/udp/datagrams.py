@@ -1,4 +1,4 @@
-"""Pure-Python equivalent of datagrams.pyx, with one system call per datagram.
+"""The system calls of datagrams.pyx in plain Python, one per datagram.
 
 It is imported when that module is not compiled.
 """
@@ -9,24 +9,15 @@ import os
 import select
 import socket
 import struct
-from typing import Any, Final
+from typing import Final
 
-from proxy.limits.source_keys import source_key_from_sockaddr
-from proxy.registrar.nat_pings import parse_ping_response
-from proxy.shm.flood_guard import FloodGuard
 from proxy.sip.address import Address, parse_address
-from proxy.sip.scanner import can_any_worker_handle_request, datagram_call_id_hash
 from proxy.transaction.layer import Transaction
-from workers.udp.dispatch import CallToWorkerDispatcher
-from workers.udp.loop_io import BatchSocket, IncomingDatagram, Poller
+from workers.udp.loop_io import BatchSocket, Poller
 
 OutgoingDatagram = tuple[bytes, Address, int, Transaction | None]
 
-MAX_DATAGRAMS_PER_READ: Final = 64
-# consecutive full batches that mean this worker is overloaded
-OVERLOADED_AFTER_FULL_BATCH_COUNT: Final = 3
 MAX_DATAGRAM_BYTES: Final = 65_536
-MAX_DATAGRAMS_DISCARDED_AT_ONCE: Final = 65_536
 SEND_TIMEOUT_MS: Final = 20
 SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 SO_MEMINFO: Final = 55
@@ -34,11 +25,6 @@ SO_MEMINFO_STRUCT: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is
 TIMESPEC_STRUCT: Final = struct.Struct("qq")
 # Harmless receive errors: nothing to read, or an ICMP error for an earlier datagram.
 _HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
-
-
-def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
-    """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
-    return guard.drops_message(source_key_from_sockaddr(sockaddr), data)
 
 
 def receive_datagram(fd: int) -> bytes | None:
@@ -73,75 +59,35 @@ class DatagramSocket(BatchSocket):
     """One bound UDP socket of one worker."""
 
     def __init__(self, fd: int, listener: int) -> None:
-        self.fd = fd
-        self.listener = listener
-        self.flood_guard = None
-        self.anycast_router: Any = None
-        self.last_batch_queue_delay_ns = 0
-        self.last_send_errno = 0
-        self._consecutive_full_batch_count = 0
+        super().__init__(fd, listener)
+        self._datagrams: list[tuple[bytes, bytes]] = []
         self._socket = socket.socket(fileno=fd)
         self._socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
 
     def __del__(self) -> None:
         self._socket.detach()  # the descriptor is owned elsewhere
 
-    def receive(
-        self, dispatch: CallToWorkerDispatcher, now_ns: int, max_wait_ns: int, batch: list[IncomingDatagram], limit: int
-    ) -> int:
-        """Receive up to `limit` datagrams and return how many were read.
-
-        Datagrams that this worker handles are appended to `batch`. The others are passed to the
-        worker that owns their call.
-        """
-        datagrams = self._read_datagrams(min(limit, MAX_DATAGRAMS_PER_READ), now_ns)
-        self.last_batch_queue_delay_ns = min(max(now_ns - datagrams[0][0], 0), max_wait_ns) if datagrams else 0
-        received_ns = now_ns - self.last_batch_queue_delay_ns
-        self._consecutive_full_batch_count = self._consecutive_full_batch_count + 1 if len(datagrams) == limit else 0
-        should_spread = self._consecutive_full_batch_count >= OVERLOADED_AFTER_FULL_BATCH_COUNT
-        for _, source, data in datagrams:
-            if self.flood_guard is not None and is_dropped_by_flood_guard(self.flood_guard, source, data):
-                continue
-            if self.anycast_router is not None and self.anycast_router.forward_if_owned_by_other_node(
-                self.listener, source, data
-            ):
-                continue
-            if (
-                dispatch.received_keepalive_responses is not None
-                and (pong := parse_ping_response(data, len(data))) >= 0
-            ):
-                dispatch.received_keepalive_responses.append(pong)
-                continue
-            datagram = (self.listener, source, received_ns, data)
-            if should_spread or not can_any_worker_handle_request(data):
-                if dispatch.pass_to_owner_worker(*datagram):
-                    continue
-            elif dispatch.pass_to_draining_worker(datagram_call_id_hash(data), *datagram):
-                continue
-            batch.append(datagram)
-        return len(datagrams)
-
-    def _read_datagrams(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
-        """Read up to `limit` datagrams as (kernel timestamp, source sockaddr, data)."""
-        datagrams: list[tuple[int, bytes, bytes]] = []
-        while len(datagrams) < limit:
+    def read(self, limit: int) -> int:
+        """Read up to `limit` datagrams, note when the first has arrived, and return their number."""
+        self._datagrams.clear()
+        while len(self._datagrams) < limit:
             try:
                 data, ancillary, _, name = self._socket.recvmsg(MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT)
             except _HARMLESS_RECEIVE_ERRORS:
                 break
-            timespec = ancillary[0][2] if ancillary else b""
-            seconds, ns = TIMESPEC_STRUCT.unpack(timespec) if len(timespec) == TIMESPEC_STRUCT.size else (0, now_ns)
-            datagrams.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
-        return datagrams
+            if ancillary and not self._datagrams:
+                seconds, ns = TIMESPEC_STRUCT.unpack(ancillary[0][2])
+                self.first_received_ns = seconds * 1_000_000_000 + ns
+            self._datagrams.append((data, _to_raw_sockaddr(name)))
+        return len(self._datagrams)
 
-    def discard_queued(self) -> int:
-        """Discard up to `MAX_DATAGRAMS_DISCARDED_AT_ONCE` queued datagrams and return their number."""
-        discarded = 0
-        while discarded < MAX_DATAGRAMS_DISCARDED_AT_ONCE and (
-            datagrams := self._read_datagrams(MAX_DATAGRAMS_PER_READ, 0)
-        ):
-            discarded += len(datagrams)
-        return discarded
+    def data_at(self, index: int) -> bytes:
+        """Return a datagram of the last `read`."""
+        return self._datagrams[index][0]
+
+    def source_at(self, index: int) -> bytes:
+        """Return the raw sockaddr of that datagram's sender."""
+        return self._datagrams[index][1]
 
     def kernel_drop_count(self) -> int:
         """Return the number of datagrams the kernel dropped because the receive buffer was full."""

@@ -1,9 +1,8 @@
-"""Batched UDP I/O with recvmmsg and sendmmsg, and hand-off to the worker that owns a call.
+"""Batched UDP I/O with recvmmsg and sendmmsg.
 
 One system call receives a batch of datagrams. Outgoing datagrams are sorted by destination and
 size, and runs of equal size to one destination (a trunk, a load balancer) pass through the kernel
-once (UDP_SEGMENT); each still arrives as a separate datagram. The receiving worker reads only the
-Call-ID: if another worker owns it, the bytes go to that worker's inbox.
+once (UDP_SEGMENT); each still arrives as a separate datagram.
 
 A worker has one thread, so it holds the GIL during system calls.
 """
@@ -14,15 +13,11 @@ from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memset
 
-from proxy.registrar.nat_pings cimport parse_ping_response
 from proxy.registrar.ping_batch cimport SOCKADDR_OFFSET, SOCKADDR_SIZE_OFFSET, PingBatch
-from proxy.registrar.ping_counts cimport PingResponses
-from proxy.shm.flood_guard cimport FloodGuard
 from proxy.shm.packed cimport get_u16, get_u32
 from proxy.sip.address cimport Address
-from proxy.sip.scanner cimport datagram_call_id_hash, can_any_worker_handle_request
+from proxy.sip.scanner cimport datagram_call_id_hash
 from proxy.transaction.layer cimport Transaction
-from workers.udp.dispatch cimport CallToWorkerDispatcher
 from workers.udp.loop_io cimport BatchSocket, Poller
 
 import os
@@ -101,14 +96,11 @@ cdef enum:
     MAX_SEGMENT_BYTES = 1400  # a larger datagram may exceed the path's MTU, which segments must not
     MAX_IOVECS = 512
     SORT_WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
-    OVERLOADED_AFTER_FULL_BATCH_COUNT = 3  # consecutive ones
-    MAX_DATAGRAMS_DISCARDED_AT_ONCE = 65536
     CONTROL_BYTES = 32
     SEND_TIMEOUT_MS = 20
     MAX_UNSEGMENTED = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
     SOL_UDP = 17
     UDP_SEGMENT = 103  # linux/udp.h
-    BYTES_SCANNED_FOR_EMERGENCY_CALL = 2048  # of a datagram from a banned source
     TIMESTAMP_BYTES = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
@@ -116,50 +108,6 @@ cdef enum:
     MEMINFO_RCVBUF = 1
     MEMINFO_DROPS = 8
     MEMINFO_VALUES = 9
-    INET6 = 10  # AF_INET6 of linux/socket.h
-
-
-cdef bint flood_guard_drops(FloodGuard guard, const unsigned char *sockaddr, const char *data,
-                            size_t size) except *:
-    """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
-    if size >= 7 and memcmp(data, <const char *>b"SIP/2.0", 7) == 0:
-        return False
-    if not guard.should_drop(source_key(sockaddr)):
-        return False
-    size = min(size, <size_t>BYTES_SCANNED_FOR_EMERGENCY_CALL)
-    if guard.consume_emergency_call_check_budget() and guard.is_allowed_emergency_call(
-        PyBytes_FromStringAndSize(data, size)
-    ):
-        return False
-    guard.count_drop()
-    return True
-
-
-def is_dropped_by_flood_guard(FloodGuard guard, bytes sockaddr, bytes data):
-    """Return True if `guard` drops this datagram from the sender `sockaddr`."""
-    cdef bytes padded = sockaddr + bytes(28)
-    return flood_guard_drops(guard, <const unsigned char *>PyBytes_AS_STRING(padded),
-                      PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
-
-
-cdef uint64_t source_key(const unsigned char *sockaddr) noexcept:
-    """Convert a raw sockaddr to the integer by which the flood guard identifies a source.
-
-    An IPv4 source is identified by its address, and an IPv6 source by its /64 prefix.
-    """
-    cdef uint64_t key = 0
-    cdef int i
-    cdef int v4_offset = 4
-    if (<const uint16_t *>sockaddr)[0] == INET6:
-        for i in range(8, 16):
-            key = key << 8 | sockaddr[i]
-        if key or sockaddr[16] or sockaddr[17] or sockaddr[18] != 255 or sockaddr[19] != 255:
-            return key if key else 1
-        v4_offset = 20  # ::ffff:192.0.2.1
-    key = 0xFFFF
-    for i in range(v4_offset, v4_offset + 4):
-        key = key << 8 | sockaddr[i]
-    return key
 
 
 cdef char datagram_buffer[BUFFER_BYTES]
@@ -232,16 +180,11 @@ cdef class DatagramSocket(BatchSocket):
     cdef char *buffers
     cdef char *controls
     cdef bytes last_source
-    cdef public object anycast_router  # intercepts datagrams that belong to another anycast node
-    cdef int consecutive_full_batch_count
     cdef int used_headers  # headers of `incoming` whose length the kernel may have changed
     cdef char *timestamp_buffer
 
     def __cinit__(self, int fd, int listener):
-        self.fd = fd
-        self.listener = listener
         self.last_source = b""
-        self.flood_guard = self.anycast_router = None
         self.incoming = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
         self.outgoing = <mmsghdr *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(mmsghdr))
         self.in_iovecs = <iovec *>calloc(MAX_DATAGRAMS_PER_READ, sizeof(iovec))
@@ -276,71 +219,22 @@ cdef class DatagramSocket(BatchSocket):
         free(self.controls)
         free(self.timestamp_buffer)
 
-    cpdef int receive(
-        self, CallToWorkerDispatcher dispatch, int64_t now_ns, int64_t max_wait_ns, list batch,
-        int limit
-    ) except -1:
-        """Receive up to `limit` datagrams and return the number read.
-
-        This worker's datagrams are appended to `batch` as (listener, sockaddr, received_ns, data),
-        the format of an inbox. The others are handed off, and NAT keepalive responses are recorded.
-        `last_batch_queue_delay_ns` is set to the first datagram's wait, from its kernel timestamp
-        and capped at `max_wait_ns`; the others are assumed to have arrived with it. Raises OSError
-        for unrecoverable socket errors.
-        """
-        cdef int i, count, size, should_spread
-        cdef char *buffer
-        cdef bytes data, source
-        cdef FloodGuard guard = self.flood_guard
-        cdef object anycast = self.anycast_router
-        cdef PingResponses ping_responses = dispatch.received_keepalive_responses
-        cdef int64_t received_ns, ping_response
-        cdef object received_ns_object  # received_ns as one Python object shared by the batch
-        self.last_batch_queue_delay_ns = 0
+    cpdef int read(self, int limit) except -1:
+        cdef int i, count
         self.incoming[0].msg_hdr.msg_controllen = TIMESTAMP_BYTES
-        limit = min(limit, MAX_DATAGRAMS_PER_READ)
         for i in range(self.used_headers):
             self.incoming[i].msg_hdr.msg_namelen = sizeof(sockaddr_storage)
-        count = recvmmsg(self.fd, self.incoming, limit, MSG_DONTWAIT, NULL)
+        count = recvmmsg(self.fd, self.incoming, min(limit, MAX_DATAGRAMS_PER_READ), MSG_DONTWAIT, NULL)
         self.used_headers = max(count, 0)
         if count < 0:
-            # ignore an ICMP error caused by an earlier send
-            if errno in (EAGAIN, EINTR, ECONNREFUSED):
+            if errno in (EAGAIN, EINTR, ECONNREFUSED):  # the last is an ICMP error for an earlier send
                 return 0
             raise OSError(errno, os.strerror(errno))
-        self.last_batch_queue_delay_ns = min(max(now_ns - self.stamped_ns(now_ns), 0), max_wait_ns)
-        received_ns_object = received_ns = now_ns - self.last_batch_queue_delay_ns
-        self.consecutive_full_batch_count = (
-            self.consecutive_full_batch_count + 1 if count == limit else 0
-        )
-        should_spread = self.consecutive_full_batch_count >= OVERLOADED_AFTER_FULL_BATCH_COUNT
-        for i in range(count):
-            if guard is not None and flood_guard_drops(
-                guard, <const unsigned char *>&self.sources[i], self.buffers + i * BUFFER_BYTES,
-                self.incoming[i].msg_len
-            ):
-                continue
-            buffer, size = self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len
-            if anycast is not None and anycast.forward_if_owned_by_other_node(
-                self.listener, self.source_of(i), PyBytes_FromStringAndSize(buffer, size)
-            ):
-                continue
-            if ping_responses is not None:
-                ping_response = parse_ping_response(<const unsigned char *>buffer, size)
-                if ping_response >= 0:
-                    ping_responses.append(ping_response)
-                    continue
-            data = PyBytes_FromStringAndSize(buffer, size)
-            source = self.source_of(i)
-            if should_spread or not can_any_worker_handle_request(data):
-                if dispatch.pass_to_owner_worker(self.listener, source, received_ns, data):
-                    continue
-            elif dispatch.draining_workers is not None and dispatch.pass_to_draining_worker(
-                datagram_call_id_hash(data), self.listener, source, received_ns, data
-            ):
-                continue
-            batch.append((self.listener, source, received_ns_object, data))
+        self.first_received_ns = self.stamped_ns(self.first_received_ns)
         return count
+
+    cpdef bytes data_at(self, int i):
+        return PyBytes_FromStringAndSize(self.buffers + i * BUFFER_BYTES, self.incoming[i].msg_len)
 
     cdef int64_t stamped_ns(self, int64_t default_ns) noexcept:
         """Return the kernel's wall-clock receive time of the first datagram, or `default_ns`."""
@@ -352,21 +246,8 @@ cdef class DatagramSocket(BatchSocket):
         timestamp = <timespec *>CMSG_DATA(control)
         return timestamp.tv_sec * 1000000000 + timestamp.tv_nsec
 
-    def discard_queued(self):
-        """Discard up to MAX_DATAGRAMS_DISCARDED_AT_ONCE datagrams, and return their number."""
-        cdef int count = MAX_DATAGRAMS_PER_READ
-        cdef int discarded = 0
-        self.used_headers = MAX_DATAGRAMS_PER_READ
-        while count == MAX_DATAGRAMS_PER_READ and discarded < MAX_DATAGRAMS_DISCARDED_AT_ONCE:
-            count = recvmmsg(self.fd, self.incoming, MAX_DATAGRAMS_PER_READ, MSG_DONTWAIT, NULL)
-            if count > 0:
-                discarded += count
-        return discarded
-
-    cdef bytes source_of(self, int i):
-        """Return the raw source sockaddr; consecutive datagrams from one sender share one
-        object.
-        """
+    cpdef bytes source_at(self, int i):
+        """Consecutive datagrams from one sender share one object."""
         cdef socklen_t size = self.incoming[i].msg_hdr.msg_namelen
         cdef bytes last = self.last_source
         if PyBytes_GET_SIZE(last) != <Py_ssize_t>size or memcmp(

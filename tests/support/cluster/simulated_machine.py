@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import importlib.util
 import os
 import random
 import secrets
@@ -13,7 +12,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from ipaddress import ip_address, ip_network
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
 from unittest import mock
@@ -44,6 +42,7 @@ from workers.tables import persistent, shared_files, users
 from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
+from workers.udp.loop_io import BatchSocket
 
 EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
 TABLE_CAPACITY: Final = 128
@@ -227,37 +226,31 @@ def _do_nothing(*_: object) -> None:
     pass
 
 
-def _load_python_socket() -> Any:
-    """Return the `DatagramSocket` of datagrams.py, which the compiled module shadows."""
-    path = Path(udp.__file__).with_name("datagrams.py")
-    spec = importlib.util.spec_from_file_location("simulated_datagrams", path)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module.DatagramSocket
-
-
-class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
+class SimulatedSocket(BatchSocket):
     """A worker's UDP socket. Its queue belongs to the node, so it outlives the worker."""
 
     def __init__(self, node: Any, fd: int, listener: int) -> None:
-        self.fd, self.listener = fd, listener
-        self.flood_guard = self.anycast_router = None
-        self.last_batch_queue_delay_ns = self.last_send_errno = self._consecutive_full_batch_count = 0
+        super().__init__(fd, listener)
         self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
+        self._batch: list[tuple[bytes, bytes]] = []
         self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
 
-    def __del__(self) -> None:
-        pass
+    def read(self, limit: int) -> int:
+        self._batch = [self._queue.popleft() for _ in range(min(limit, len(self._queue)))]
+        return len(self._batch)
 
-    def _read_datagrams(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
-        return [(now_ns, *self._queue.popleft()) for _ in range(min(limit, len(self._queue)))]
+    def source_at(self, index: int) -> bytes:
+        return self._batch[index][0]
 
-    def _send(self, data: bytes, name: Any) -> None:
-        # Linux cannot send from an address that the host does not have
-        if not self._transmit(data, name):
-            raise OSError(errno.ENETUNREACH, "no such source address")
+    def data_at(self, index: int) -> bytes:
+        return self._batch[index][1]
+
+    def send(self, outbox: list[Any], failed_entries: list[Any]) -> None:
+        for entry in outbox:
+            data, address = entry[:2]
+            if not self._transmit(data, (address.host.decode().strip("[]"), address.port)):
+                self.last_send_errno = errno.ENETUNREACH  # Linux cannot send from an address that the host lacks
+                failed_entries.append(entry)
 
     def kernel_drop_count(self) -> int:
         return 0

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP
-from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key
+from proxy.limits.source_keys import TrustedNetworks, format_source_key, parse_source_key, source_key_from_sockaddr
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_guard import FloodGuard
@@ -59,10 +59,8 @@ class GuardSetup:
         self.guard.now_ms = 1_000_500
 
     def count_passed(self, host: str, count: int, data: bytes = REQUEST) -> int:
-        from workers.udp.datagrams import is_dropped_by_flood_guard
-
         sockaddr = Address.parse(host.encode(), 5060).sockaddr
-        return sum(not is_dropped_by_flood_guard(self.guard, sockaddr, data) for _ in range(count))
+        return sum(not self.guard.drops_message(source_key_from_sockaddr(sockaddr), data) for _ in range(count))
 
 
 @pytest.fixture
@@ -280,8 +278,6 @@ def test_displaced_sources_are_counted(flood):
 
 
 def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
-    from workers.udp.datagrams import is_dropped_by_flood_guard
-
     assert create_flood_guard(context, create_ban_manager(context), bool) is None
     settings = {
         "enabled": True,
@@ -298,8 +294,8 @@ def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
     guard = create_flood_guard(context, create_ban_manager(context), lambda _: False)
     assert guard is not None
     guard.now_ms = 1
-    assert sum(is_dropped_by_flood_guard(guard, Address.parse(b"10.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 0
-    assert sum(is_dropped_by_flood_guard(guard, Address.parse(b"11.0.0.1", 1).sockaddr, b"") for _ in range(9)) == 5
+    assert sum(guard.drops_message(parse_source_key("10.0.0.1"), b"") for _ in range(9)) == 0
+    assert sum(guard.drops_message(parse_source_key("11.0.0.1"), b"") for _ in range(9)) == 5
     assert context.tables.process_table.counter_total(counter_ids.DATAGRAMS_FROM_BANNED_SOURCES) == 5
     assert context.tables.process_table.counters(context.process_table_row).get(counter_ids.FLOOD_BANS) == 1
     bans = create_ban_manager(context)

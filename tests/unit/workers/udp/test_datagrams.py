@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from proxy.limits import counters as counter_ids
-from proxy.limits.source_keys import parse_source_key
+from proxy.limits.source_keys import parse_source_key, source_key_from_sockaddr
 from proxy.registrar.ping_counts import PingResponses
 from proxy.shm.draining_calls import CallIdsOfDrainingWorker
 from proxy.shm.flood_guard import FloodGuard
@@ -247,8 +247,6 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(worker_socket, 
 
 
 def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispatch):
-    from workers.udp.datagrams import is_dropped_by_flood_guard
-
     sources, searched = (
         FloodSourceTable.create(None, 64, sampling_interval_ms=1_000, max_datagrams_per_interval=99, seed=7),
         [],
@@ -256,7 +254,7 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
     sources.insert_and_ban(parse_source_key("127.0.0.1"), 9_000, 0)
     columns = (counter_ids.DATAGRAMS_FROM_BANNED_SOURCES, counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE)
     guard = FloodGuard(sources, dispatch.counters, *columns, int, searched.append)
-    assert all(is_dropped_by_flood_guard(guard, to(peers[0]).sockaddr, bytes(3_000)) for _ in range(9))
+    assert all(guard.drops_message(source_key_from_sockaddr(to(peers[0]).sockaddr), bytes(3_000)) for _ in range(9))
     assert searched == [bytes(2_048)] * 4
 
 
