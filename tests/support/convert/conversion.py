@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from sipherd.converter.conversion import ConversionResult, convert_script
 from workers.policy.lint.errors import lint_script
 from workers.policy.policy_script import compile_script, run_script
 from workers.settings.file import load_server_config
+
+needs_m4 = pytest.mark.slow  # the quick tests need no Debian package
 
 ROUTE = "route{{\n{}\n}}\n"
 

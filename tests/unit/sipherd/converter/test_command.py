@@ -29,7 +29,7 @@ from sipherd.converter.output.policy import IMPORT_LINE_BY_NAME, SOURCE_BY_HELPE
 from sipherd.converter.script import preprocessor, reading
 from sipherd.converter.script.reading import MAX_SCRIPT_BYTES
 from sipherd.converter.settings.builder import format_toml
-from tests.support.convert.conversion import ROUTE, body, convert_text
+from tests.support.convert.conversion import ROUTE, body, convert_text, needs_m4
 
 
 def test_summary_is_printed_and_file_modes_follow_the_script(tmp_path, capsys):
@@ -96,7 +96,7 @@ def test_a_value_from_the_command_line_keeps_its_bytes(tmp_path):
             'x.cfg:2: the routing logic is in an external script: loadmodule "app_python3.so". '
             "Only Kamailio's native language can be converted",
         ),
-        ("dnl\ndefine(`A', `1\n", "x.cfg: m4:x.cfg:2: ERROR: end of file in string"),
+        pytest.param("dnl\ndefine(`A', `1\n", "x.cfg: m4:x.cfg:2: ERROR: end of file in string", marks=needs_m4),
     ],
 )
 def test_unconvertible_input_is_reported(tmp_path, text, said):
@@ -113,13 +113,14 @@ def test_directory_is_rejected_as_a_script(tmp_path):
         command.run(tmp_path, tmp_path / "new", [])
 
 
+@needs_m4
 def test_endless_m4_run_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "M4_TIMEOUT_S", 0.01)
     with pytest.raises(SipherdError, match="m4 timed out"):
         convert_text(tmp_path, "define(`A', `A')A\n")
 
 
-@pytest.mark.parametrize("head", [b"#", b"dnl"])
+@pytest.mark.parametrize("head", [b"#", pytest.param(b"dnl", marks=needs_m4)])
 def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     (tmp_path / "x.cfg").write_bytes(head + b"\na\x81\x85\fb\nc")
     lines = reading.read_source_lines(tmp_path / "x.cfg", tmp_path)
@@ -160,6 +161,7 @@ def test_quoted_text_and_side_effects_are_not_simplified():
     assert eval(regex_literal("a\\")) == "a\\"
 
 
+@needs_m4
 def test_report_quotes_dropped_lines_and_masks_secrets(tmp_path):
     (tmp_path / "a").mkdir()
     (tmp_path / "a/more.cfg").write_text("include(`part.m4')dnl\nstrip(3);\ndnl\nstrip(4);\n")

@@ -11,7 +11,7 @@ from proxy.errors import SipherdError
 from sipherd.converter import command
 from sipherd.converter.script.reading import decode_script_bytes, read_source_lines
 from sipherd.testing import PolicyKit
-from tests.support.convert.conversion import REFUSAL, ROUTE, body, convert_text, lint_errors, one
+from tests.support.convert.conversion import REFUSAL, ROUTE, body, convert_text, lint_errors, needs_m4, one
 
 OFFICE = Path(__file__).parent / "office.cfg"
 
@@ -364,6 +364,7 @@ def test_command_line_defines_select_an_ifdef_branch(tmp_path):
         *("debugfile(`made')", "maketemp(`madeXXXXXX')", "mkstemp(`madeXXXXXX')"),
     ],
 )
+@needs_m4
 def test_m4_template_runs_no_commands_and_creates_no_files(tmp_path, call):
     script = tmp_path / "-x.cfg"
     script.write_text(f"define(`A', `1')dnl\n{call}\nroute {{ exit; }}\n")
@@ -377,6 +378,7 @@ def test_missing_m4_is_reported(tmp_path, monkeypatch):
         convert_text(tmp_path, "dnl\n")
 
 
+@needs_m4
 def test_m4_runs_first(tmp_path):
     text = "define(`HOST', `10.0.0.9')dnl\n" + ROUTE.format('$rd = "HOST";\nt_relay();')
     made = convert_text(tmp_path, text)

@@ -24,7 +24,7 @@ from sipherd.converter.conversion import (
 from sipherd.converter.output.report import POINTER_TO_DIFFERENCES_DOC
 from sipherd.converter.runtime.source import SOURCE_BY_HELPER_FUNCTION
 from tests.support.convert.condensed_output import BOILERPLATE, WIDTH, folded, section_of, statements
-from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text, lint_errors
+from tests.support.convert.conversion import METHOD_CHECK, REFUSAL, convert_text, lint_errors, needs_m4
 from tests.support.recorded import recorded, sections
 
 FILES = Path(__file__).parent / "files.txt"
@@ -72,7 +72,9 @@ def shown(directory: Path, title: str, files: str) -> str:
     return "\n".join(part for parts in cut for part in parts)
 
 
-@pytest.mark.parametrize(("title", "text"), [pytest.param(*s, id=s[0]) for s in sections(FILES)])
+@pytest.mark.parametrize(
+    ("title", "text"), [pytest.param(*s, id=s[0], marks=[needs_m4] * ("of m4" in s[0])) for s in sections(FILES)]
+)
 def test_converted_files_match_the_golden_file(tmp_path, title, text, request):
     files = text.partition("\n----\n")[0]
     now = f"{files}\n----\n{shown(tmp_path, title, files)}"
