@@ -226,7 +226,7 @@ class RecordingOffice(Office):
 
     async def policy(self, request) -> None:
         if request.method == "INFO":
-            is_started = request.record_to(request.message.body.decode(), **self.record_options)
+            is_started = request.record_to(request.body.decode(), **self.record_options)
             request.reply(200 if is_started else 503)
         else:
             await super().policy(request)
