@@ -62,6 +62,7 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
         "listeners": tuple(f"{item}={item.advertised or item}" for item in config.listen.udp),
         "streams": tuple(streams),
         "domains": tuple(item.lower().encode() for item in config.node.domains),
+        "gateway_sets": config.gateways,
         **registrar_options(config),
         "expires_jitter": 0.0,  # keep tests deterministic
     }

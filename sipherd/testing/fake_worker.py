@@ -7,7 +7,7 @@ it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -22,11 +22,9 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.b2bua.bridges import enable_bridging
 from proxy.features.b2bua.resume import resume_transfer
-from proxy.features.dialog_tracking.call_tracker import set_dialog_tracker
+from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
-from proxy.features.recording.recordings import enable_recording
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
@@ -46,8 +44,9 @@ from proxy.transaction.states import TransactionEvent
 from proxy.transaction.timers import TimerConfig
 from sipherd.testing.tables import without_descriptor
 from workers.policy.policy_script import RoutingScript
-from workers.runtime.dialogs import build_dialog_tracking_settings
+from workers.runtime.dialogs import build_dialog_tracking_settings, install_dialog_features
 from workers.runtime.features import install_policy
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.storage import DialogSettings
 
 SIGNING_SECRET: Final = b"sixteen bytes or more"
@@ -108,6 +107,7 @@ class FakeWorker:
         names: The addresses that DNS returns for each host name.
         dialogs: The `[dialog]` settings. If given, dialog tracking is enabled.
         cluster: The cluster state that the worker sees, if it is part of a cluster.
+        gateway_sets: The `[gateways]` sections, for their settings that concern tracked calls.
         **rules: Settings of the registrar.
     """
 
@@ -122,6 +122,7 @@ class FakeWorker:
         names: dict[bytes, tuple[Address, ...]] | None = None,
         dialogs: DialogSettings | None = None,
         cluster: SharedClusterState | None = None,
+        gateway_sets: Mapping[str, GatewaySetSettings] | None = None,
         **rules: Any,
     ) -> None:
         self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), 1000))
@@ -131,6 +132,7 @@ class FakeWorker:
         self.dialogs = dialogs
         self.node_id = 1
         self.cluster = cluster
+        self.gateway_sets = gateway_sets or {}
         if dialogs is not None:
             self.dialog_table = without_descriptor(
                 DialogTable.create(str(directory / "dialogs.table"), dialogs.capacity)
@@ -197,10 +199,9 @@ class FakeWorker:
         )
         if self.dialogs is not None:
             tracker = self._create_dialog_tracker(self.dialogs, self.worker)
-            tracker.subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
-            set_dialog_tracker(self.worker, tracker)
-            self.bridged_calls = enable_bridging(self.worker, tracker)
-            enable_recording(self.worker)
+            subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
+            install_dialog_features(self.worker, tracker, subscriptions, self.dialogs, self.gateway_sets)
+            self.bridged_calls = self.worker.features[CallTracker].bridged_calls
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         install_policy(self.worker, self.core, self.script)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.runtime.logs import Log
 from workers.settings.cluster_rules import gateway_quota_cluster_id
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import make_dialog_timer_settings
 
@@ -115,33 +117,42 @@ class DialogStateLogger:
 
 
 def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
-    """Enable dialog tracking in a worker and register its internal message handlers."""
+    """Enable dialog tracking in a worker process, if it is configured."""
     tracker = create_dialog_tracker(process_context, worker.record_version_clock)
-    set_dialog_tracker(worker, tracker)
-    if tracker is not None:
-        bridges = enable_bridging(worker, tracker)
-        enable_recording(worker)
-        worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(
-            name for name, each in process_context.config.gateways.items() if not each.reinvite_checks
-        )
-        worker.features[PartyCredentials] = PartyCredentials(
-            (each.party_key, (each.username.encode(), each.password.encode()))
-            for each in process_context.config.dialog.credentials
-        )
-        own_requests = bridges.in_dialog_sender
-        worker.internal_message_handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = bridges.on_worker_message
-        worker.internal_message_handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = (
-            own_requests.send_due_requests_for_dialog
-        )
-        worker.internal_message_handlers[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
-        worker.internal_message_handlers[int(InternalMessage.CALL_PICKUP)] = partial(add_pickup_branch, worker)
-        subscriptions = tracker.subscriptions = create_subscription_store(process_context, worker.record_version_clock)
-        notify_sender = NotifySender(worker, subscriptions)
-        worker.internal_message_handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = notify_sender.send_or_queue_notify
-        worker.internal_message_handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = (
-            notify_sender.set_watchers_at_subscription_limit
-        )
+    if tracker is None:
+        set_dialog_tracker(worker, None)
+    else:
+        config = process_context.config
+        subscriptions = create_subscription_store(process_context, worker.record_version_clock)
+        install_dialog_features(worker, tracker, subscriptions, config.dialog, config.gateways)
     return DialogStateLogger(process_context.log)
+
+
+def install_dialog_features(
+    worker: WorkerContext,
+    tracker: DialogTracker,
+    subscriptions: Subscriptions,
+    settings: DialogSettings,
+    gateway_sets: Mapping[str, GatewaySetSettings],
+) -> None:
+    """Install dialog tracking, the features that build on it, and their internal message handlers."""
+    tracker.subscriptions = subscriptions
+    set_dialog_tracker(worker, tracker)
+    bridges = enable_bridging(worker, tracker)
+    enable_recording(worker)
+    worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(
+        name for name, each in gateway_sets.items() if not each.reinvite_checks
+    )
+    worker.features[PartyCredentials] = PartyCredentials(
+        (each.party_key, (each.username.encode(), each.password.encode())) for each in settings.credentials
+    )
+    notify_sender, handlers = NotifySender(worker, subscriptions), worker.internal_message_handlers
+    handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = bridges.on_worker_message
+    handlers[int(InternalMessage.DIALOG_TIMER_EXPIRED)] = bridges.in_dialog_sender.send_due_requests_for_dialog
+    handlers[int(InternalMessage.PING_DIALOG)] = bridges.in_dialog_sender.probe_dialog
+    handlers[int(InternalMessage.CALL_PICKUP)] = partial(add_pickup_branch, worker)
+    handlers[int(InternalMessage.SEND_DIALOG_NOTIFY)] = notify_sender.send_or_queue_notify
+    handlers[int(InternalMessage.WATCHERS_AT_SUBSCRIPTION_LIMIT)] = notify_sender.set_watchers_at_subscription_limit
 
 
 def request_media_check(process_context: ChildProcessContext, call: Dialog) -> None:

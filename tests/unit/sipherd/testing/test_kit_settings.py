@@ -11,6 +11,8 @@ from proxy.errors import SipherdError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.features.recording.recorder_set import SetsWithoutReinviteChecks
+from proxy.features.uac.credentials import PartyCredentials
 from proxy.sip.address import parse_address
 from proxy.sip.sdp import extract_sdp
 from sipherd.testing import PolicyKit
@@ -477,3 +479,11 @@ def test_a_kit_leaves_no_files_behind(kit, tmp_path, monkeypatch):
     assert [*tmp_path.glob("sipherd-policy-*")]
     del harness  # dropping the last reference cleans up
     assert not [*tmp_path.glob("sipherd-policy-*")]
+
+
+def test_kit_has_the_dialog_features_of_a_worker(kit):
+    more = '[gateways.recorders]\nreinvite_checks = false\nmembers.one.uri = "sip:192.0.2.77"\n'
+    more += '[[dialog.credentials]]\nparty = "192.0.2.2"\nusername = "us"\npassword = "secret"\n'
+    features = kit(more).world.worker.features
+    assert features[SetsWithoutReinviteChecks] == {"recorders"}
+    assert features[PartyCredentials] == {b"192.0.2.2": (b"us", b"secret")}
