@@ -22,8 +22,8 @@ from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.store import DialogStore
 from proxy.dialog.tracker import DialogTracker
+from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
-from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
@@ -201,7 +201,7 @@ class FakeWorker:
             tracker = self._create_dialog_tracker(self.dialogs, self.worker)
             subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
             install_dialog_features(self.worker, tracker, subscriptions, self.dialogs, self.gateway_sets)
-            self.bridged_calls = self.worker.features[CallTracker].bridged_calls
+            self.bridged_calls = self.worker.features[BridgeManager]
         self.worker.trying_delay_s = self.trying_delay_s
         self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
         install_policy(self.worker, self.core, self.script)
