@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 from workers.settings.declaration import RELOADABLE
@@ -21,6 +22,8 @@ _FORMER_DEFAULTS: Final[dict[tuple[str, str], object]] = {
     ("dialog", "sharing_tag"): "",
     ("location", "sharing_tag"): "",
 }
+_FORMER_TABLE_CAPACITY: Final = 10_000
+_FORMER_RATE_LIMIT_CAPACITY: Final = 1_024
 _DEFAULTS_VERSION_KEY: Final = "defaults_version"  # in `[node]`; 1.4 does not report it
 
 # All other settings require a restart, because they determine files, sockets or processes.
@@ -61,6 +64,25 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     }
 
 
+def settings_for_upgrade(config: Config) -> dict[str, dict[str, Any]]:
+    """Return the settings to hand over to another version, which may be release 1.4 in a rollback.
+
+    That release must not take our defaults of the capacities and of `seed` for changes. It adopts our files.
+    """
+    values = restart_only_settings(config)
+    values["ratelimit"]["capacity"] = values["ratelimit"]["capacity"] or _FORMER_RATE_LIMIT_CAPACITY
+    tables = values[SCRIPT_TABLES_SECTION_NAME]
+    tables |= {name: _FORMER_TABLE_CAPACITY for name, capacity in tables.items() if capacity is None}
+    _remove_default_seeds([config.cluster, *config.cluster.further], [values["cluster"], *values["cluster"]["further"]])
+    return values
+
+
+def _remove_default_seeds(clusters: Sequence[SettingsSection], values: list[dict[str, Any]]) -> None:
+    for cluster, cluster_values in zip(clusters, values, strict=True):
+        if "seed" not in cluster.model_fields_set:
+            del cluster_values["seed"]
+
+
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
     """Return an error message for each setting that `config` changes although that needs a restart."""
     return [f"{name} {_RESTART_REQUIRED_TEXT}" for name in list_restart_settings(old, config)]
@@ -80,16 +102,14 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
             is_omitted = name not in getattr(config, section).model_fields_set
             if is_omitted and old.get(section, {}).get(name) == former_default:
                 del now[section][name]
-        for member, member_values in zip(config.cluster.further, now["cluster"]["further"], strict=True):
-            if "seed" not in member.model_fields_set:
-                del member_values["seed"]
+        _remove_default_seeds(config.cluster.further, now["cluster"]["further"])
     tables = now.pop(SCRIPT_TABLES_SECTION_NAME)
     old_tables = old.get(SCRIPT_TABLES_SECTION_NAME, {})
     names = sorted(tables.keys() | old_tables.keys())
     # A table with the default capacity of release 1.4 keeps that until the next restart.
     pairs = {name: (old_tables.get(name, 0), tables.get(name, 0)) for name in names}
-    changed = [name for name, pair in pairs.items() if pair[0] != pair[1] and pair != (10_000, None)]
-    if (old.get("ratelimit", {}).get("capacity"), now["ratelimit"]["capacity"]) == (1_024, None):
+    changed = [name for name, pair in pairs.items() if pair[0] != pair[1] and pair != (_FORMER_TABLE_CAPACITY, None)]
+    if (old.get("ratelimit", {}).get("capacity"), now["ratelimit"]["capacity"]) == (_FORMER_RATE_LIMIT_CAPACITY, None):
         del now["ratelimit"]["capacity"]
     return [f"[{SCRIPT_TABLES_SECTION_NAME}.{name}]" for name in changed] + [
         f"[{section}] {_name_as_written(section, name, config)}"

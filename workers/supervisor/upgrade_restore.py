@@ -20,7 +20,7 @@ from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import LogPipe, LogSink
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
-from workers.settings.reloadable import restart_only_settings, restart_required_errors
+from workers.settings.reloadable import restart_required_errors, settings_for_upgrade
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint, parse_endpoint
 from workers.supervisor.resources import LogOutput, SupervisorResources
@@ -94,7 +94,7 @@ def build_upgrade_state(
         restored_program=None,
         rollback_reason="",
         is_reload_pending=is_reload_pending,
-        settings=restart_only_settings(resources.config),
+        settings=settings_for_upgrade(resources.config),
         revision_number=resources.config_reload_state.committed_revision_number,
         nice=resources.child_nice_value,
         lock_fd=resources.runtime_dir_lock_fd,

@@ -26,7 +26,7 @@ from proxy.registrar.rules import RegistrarRules
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.runtime.child import ChildProcessSpec
-from workers.settings.reloadable import restart_required_errors
+from workers.settings.reloadable import restart_required_errors, settings_for_upgrade
 from workers.settings.sections import Config
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import ChildProcesses
@@ -153,7 +153,18 @@ def test_start_opens_the_registrations_and_calls_of_every_release(running):
 @pytest.mark.parametrize("line", (RECORDED / "settings.jsonl").read_text().splitlines(), ids=lambda line: line[11:30])
 def test_changed_default_does_not_prevent_the_upgrade(line):
     recorded = json.loads(line)
-    assert restart_required_errors(recorded["settings"], Config.model_validate(recorded["config"])) == []
+    config = Config.model_validate(recorded["config"])
+    assert restart_required_errors(recorded["settings"], config) == []
+    assert restart_required_errors(settings_for_upgrade(config), config) == []
+
+
+@pytest.mark.parametrize("line", (RECORDED / "settings.jsonl").read_text().splitlines(), ids=lambda line: line[11:30])
+def test_rollback_needs_only_the_settings_that_the_changelog_names(line):
+    recorded = json.loads(line)
+    ours, theirs = settings_for_upgrade(Config.model_validate(recorded["config"])), recorded["settings"]
+    common = [(section, name) for section in ours for name in ours[section].keys() & theirs.get(section, {}).keys()]
+    changed = {name for section, name in common if name != "further" and ours[section][name] != theirs[section][name]}
+    assert changed <= {"enabled", "cdr_file", "sharing_tag"}
 
 
 def create_further_file(opening: TableSetupContext) -> shared_files.SharedByteString:

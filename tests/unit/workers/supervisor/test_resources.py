@@ -24,7 +24,7 @@ from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessSpec
 from workers.runtime.log_levels import LEVEL_NUMBER_BY_NAME
 from workers.settings.node import ListenSettings
-from workers.settings.reloadable import restart_only_settings
+from workers.settings.reloadable import settings_for_upgrade
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import signals
@@ -312,7 +312,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(resources, tmp_path):
     resources.log_output.log_levels.set_level(LEVEL_NUMBER_BY_NAME["debug"], 5)
     assert adopted.log_output.log_levels.get_level(5) == LEVEL_NUMBER_BY_NAME["debug"]
     assert adopted.log_output.pipe.fds == resources.log_output.pipe.fds
-    assert state.settings == restart_only_settings(resources.config)
+    assert state.settings == settings_for_upgrade(resources.config)
     assert adopted.lookups_mailbox.pop_messages(9) == [b"a query"]
     assert adopted.clusterer_mailbox.pop_messages(9) == [b"an order"]
     assert adopted.stream_tables.listener_descriptors() == resources.stream_tables.listener_descriptors()
