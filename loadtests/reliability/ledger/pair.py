@@ -18,7 +18,7 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_until
-from loadtests.nodes.tutorial import basic_provider_policy
+from loadtests.nodes.tutorial import basic_provider_policy, replace_patterns
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from loadtests.reliability.ledger.trunks import PBX_NETWORK
@@ -54,6 +54,7 @@ class HighAvailabilityNode(Sipherd):
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
         text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
+        text = replace_patterns(text, (r'(?m)^secret = ".*"', 'secret = "load-and-end-to-end-tests-0001"'))
         if self.source_root != PROJECT_ROOT:  # in release 1.4, a node is no seed by default
             text = text.replace("[cluster]\n", "[cluster]\nseed = true\n")
         policy = setup.build_policy("" if self.source_root == PROJECT_ROOT else basic_provider_policy(), self.has_relay)
