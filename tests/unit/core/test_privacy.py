@@ -31,6 +31,7 @@ def test_withheld_identity_is_sent_only_to_trusted_peers(trusted: str, status: i
         gateways = kit.world.worker.features.get(Gateways)
         kit.world.start_worker()
         kit.world.worker.features[Gateways] = gateways
+    kit.add_address(0, "192.0.2.2", port=5060)  # a PBX, because a phone's identity is never passed on
     if trusted == "address":
         kit.add_address(0, "198.51.100.50", port=5060)
     *_, response = kit.answer(invite, status, headers={**WITHHELD_IDENTITY, "Contact": "<sip:bob@10.0.0.7>"})
