@@ -19,11 +19,12 @@ from workers.streams.connection import (
     StreamConnection,
 )
 from workers.streams.tls import TlsLayer
+from workers.streams.websocket_framing import WebSocketFraming
+from workers.streams.websocket_upgrade import WebSocketUpgrade
 
 if TYPE_CHECKING:
     from workers.settings.certificates import TlsContexts
     from workers.settings.streams import StreamSettings
-    from workers.streams.websocket_upgrade import WebSocketUpgrade
     from workers.system.stream_listeners import StreamListener
 
 
@@ -73,9 +74,7 @@ class ConnectionHandshaker:
 
     def _start_websocket_if_required(self, connection: StreamConnection) -> int:
         if TRANSPORT_SPECS[connection.peer_address.transport].is_websocket:
-            from workers.streams import websocket_upgrade  # import h11 only if WebSocket is used
-
-            connection.websocket_upgrade_handler = websocket_upgrade.WebSocketUpgrade(self.allowed_websocket_origins)
+            connection.websocket_upgrade_handler = WebSocketUpgrade(self.allowed_websocket_origins)
             return STATE_WEBSOCKET_UPGRADE
         return STATE_OPEN
 
@@ -149,8 +148,6 @@ class ConnectionHandshaker:
         if upgrade.has_origin:
             connection.peer_address = mark_as_browser(connection.peer_address)
         connection.websocket_upgrade_handler = None
-        from workers.streams.websocket_framing import WebSocketFraming  # only if WebSocket is used
-
         connection.websocket = WebSocketFraming(connection)
         return upgrade.trailing_data
 
