@@ -235,6 +235,8 @@ class Authentication(Feature):
         message = request.message
         best: Credentials | None = None
         algorithms = self.rules.algorithms
+        if request.is_resumed_after_takeover:  # it has been accepted before, perhaps by a node with other algorithms
+            algorithms += ALGORITHMS_STRONGEST_FIRST
         rank = len(algorithms)
         index = message.first_header_index(header)
         count = 0

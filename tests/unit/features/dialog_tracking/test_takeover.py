@@ -7,12 +7,14 @@ import pytest
 from proxy.dialog.encoding.inactive_records import scan_inactive_records
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import EndReason
+from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
     load_pending_invite_state,
     take_call_setup_ownership,
 )
 from proxy.features.dialog_tracking.failover.takeover import MAX_TAKEOVERS_PER_CALL
+from proxy.sip.digest_algorithms import SHA_512_256_SESS
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
 
@@ -204,6 +206,19 @@ def test_retransmitted_invite_is_replayed_without_a_challenge(node: Node) -> Non
     received = node._sent_invites[-1][0].data
     node.crash(resumes=False)
     assert [request.data for request in requests(node.receive(received))] == [invite.data]
+
+
+def test_call_is_resumed_by_a_node_that_offers_other_digest_algorithms(node: Node) -> None:
+    node.ring("bob", Auth="1")
+    auth = node.world.worker.features[Authentication]
+    rules = AuthenticationRules(
+        algorithms=(SHA_512_256_SESS,), default_realm=auth.rules.default_realm, calculate_ha1=auth.rules.calculate_ha1
+    )
+    node.world.worker.features[Authentication] = Authentication(
+        rules, auth.nonce_issuer, auth.used_nonces, auth.user_lookup
+    )
+    assert summary(node.crash()) == [f"INVITE {BOB}"]
+    assert summary(node.advance(20.1)) == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 def test_changed_invite_cannot_reuse_the_credentials_of_a_stored_one(node: Node) -> None:
