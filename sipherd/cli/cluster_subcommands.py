@@ -58,7 +58,7 @@ def cluster_status(as_json: bool, config: Path) -> int:
     declare_argument("--force", action="store_true", help="overwrite what the command has refused to overwrite"),
     declare_argument("--undo", action="store_true", help="go back one version"),
     declare_argument("--to-version", type=int, metavar="NUMBER", help="return to this one of `cluster versions`"),
-    declare_argument("--certificates", action="store_true", help="copy only the files of [tls], and reload nothing"),
+    declare_argument("--certificates", action="store_true", help="copy only certificates and keys; reload nothing"),
     declare_argument("--restart", action="store_true", help="restart node by node, if a setting needs that"),
     _IGNORE_ARGUMENT,
     declare_argument("--skip-unreachable", action="store_true", help="go on without the nodes that are down"),

@@ -455,8 +455,8 @@ def apply_to_cluster(options: ApplyOptions, report: Report) -> None:
     if options.undo + options.merge + options.certificates + (options.to_version is not None) > 1:
         raise SipherdError("--undo, --to-version, --merge and --certificates exclude each other")
     config = _load_own_config(options)
-    if options.certificates and config.tls.certificate is None:
-        raise SipherdError("--certificates needs [tls] certificate")
+    if options.certificates and not list_certificate_files(config):
+        raise SipherdError("--certificates needs [tls] certificate or [control] certificate")
     _require_running_id(config)
     hosts, replicating = _find_peers(config, dict(options.peers))
     ignored_kinds = {ProblemKind.DIFFERENCE, *options.ignore}

@@ -141,8 +141,7 @@ def compute_file_digests(names: Iterable[str]) -> dict[str, str]:
 def list_shared_files(config: Config) -> list[str]:
     """Return the names of the configuration, the policy, the certificates and the other files next to them."""
     directory = config.path.parent
-    certificates = {config.tls.certificate, config.tls.key, config.control.certificate, config.control.key}
-    certificates.update(path for pair in config.tls.more for path in (pair.certificate, pair.key))
+    certificates = _list_certificate_paths(config)
     roots = [directory, *([config.routing.script.parent] if "script" in config.routing.model_fields_set else [])]
     paths: set[Path] = set()
     for path in set(list_used_files(config)) - _list_own_files(config):
@@ -156,14 +155,19 @@ def list_shared_files(config: Config) -> list[str]:
 
 
 def list_certificate_files(config: Config) -> list[str]:
-    """Return the names of the certificates and keys of `[tls]`, with the directories and links that lead to them."""
+    """Return the names of the TLS and HTTPS certificates and keys, with the directories and links to them."""
     directory = config.path.parent
     paths: set[Path] = set()
-    for path in (each for pair in config.tls.certificate_pairs for each in (pair.certificate, pair.key) if each):
+    for path in _list_certificate_paths(config):
         paths.update(_list_components(directory, path) if path.is_relative_to(directory) else [path])
         if (target := path.resolve()).is_relative_to(directory):
             paths.update(_list_components(directory, target))
     return sorted(name_file(config, path) for path in paths)
+
+
+def _list_certificate_paths(config: Config) -> set[Path]:
+    pairs = (*config.tls.certificate_pairs, *config.control.tls.certificate_pairs)
+    return {path for pair in pairs for path in (pair.certificate, pair.key) if path}
 
 
 def _list_components(root: Path, path: Path) -> Iterator[Path]:

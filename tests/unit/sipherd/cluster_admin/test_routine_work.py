@@ -65,14 +65,20 @@ def renew(node):
 
 
 @pytest.fixture
-def tls_cluster(cluster):
+def tls_cluster(cluster, request):
     renew(cluster.nodes[1])
-    cluster.nodes[1].edit("sipherd.toml", "[location]", '[tls]\ncertificate = "tls.crt"\nkey = "tls.key"\n[location]')
+    section = getattr(request, "param", "[tls]")
+    settings = f'{section}\ncertificate = "tls.crt"\nkey = "tls.key"\n'
+    cluster.nodes[1].edit("sipherd.toml", "[location]", f"{settings}[location]")
     cluster.apply()
     return cluster
 
 
-@pytest.mark.parametrize("config_edit", ["", "# a comment\n", "[unfinished\n"])
+@pytest.mark.parametrize(
+    ("tls_cluster", "config_edit"),
+    [("[tls]", ""), ("[tls]", "# a comment\n"), ("[tls]", "[unfinished\n"), ('[control]\nhttp = "127.0.0.1:8888"', "")],
+    indirect=["tls_cluster"],
+)
 def test_renewal_neither_copies_nor_loads_unfinished_edits(tls_cluster, config_edit):
     one, two = tls_cluster.nodes.values()
     running = one.running
