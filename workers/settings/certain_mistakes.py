@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from workers.settings.cross_checks import SettingProblem
 from workers.settings.gateways import GatewaySettings
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.own_database import is_on_one_machine, leaves_replication_open
+from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
 from workers.system import keepalived
@@ -35,6 +37,7 @@ def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     yield from _find_ignored_policy(config)
     yield from _find_ambiguous_sharing_tag(config)
     yield from _find_unreplicated_users(config)
+    yield from _find_stream_failover_mistakes(config)
     if config.cluster.virtual_ips and keepalived.uses_virtual_mac(keepalived.CONFIG_FILE):
         risk = "a node that is cut off would draw the working node's traffic"
         yield ("cluster", "tags"), f"with use_vmac in {keepalived.CONFIG_FILE}, {risk}: remove it"
@@ -105,6 +108,23 @@ def _find_ambiguous_sharing_tag(config: Config) -> Iterator[SettingProblem]:
         choices = " or ".join(f'"{tag}"' for tag in tags)
         remedy = f'set it to {choices}, or to "" if the policy gives each call its tag'
         yield ("cluster", "tags"), f"without [dialog] sharing_tag, no node writes a failed node's CDRs: {remedy}"
+
+
+def _find_stream_failover_mistakes(config: Config) -> Iterator[SettingProblem]:
+    """Find what the failover of a virtual IP with a TCP, TLS or WebSocket listener lacks."""
+    listen = config.listen
+    stream_hosts = {ip_address(each.host) for each in (*listen.tcp, *listen.tls, *listen.ws, *listen.wss)}
+    addresses = {tag: address for tag, address in config.cluster.virtual_ips.items() if address in stream_hosts}
+    for address in addresses.values():
+        if all(ip_address(each.host) != address for each in listen.udp):
+            risk = "so the standby cannot probe it before a takeover"
+            yield ("listen", "udp"), f"[listen] udp lacks the virtual IP {address}, {risk}: add it"
+    for index, member in enumerate(config.cluster.clusters, -1):
+        has_tables = CLUSTER_CONTENTS_SCRIPT_TABLES in config.replicated_data_kinds(member)
+        if not has_tables and not addresses.keys().isdisjoint(member.tags):
+            path = ("cluster",) if member is config.cluster else ("cluster", "further", str(index))
+            risk = "so a failover cannot reset the connections of phones behind NAT"
+            yield (*path, "contents"), f'[cluster] contents lacks "tables", {risk}: add it on all nodes'
 
 
 def _find_gateway_mistakes(config: Config, gateway: GatewaySettings) -> Iterator[str]:

@@ -21,6 +21,14 @@ from workers.supervisor.reload import load_config_revision
 RANDOM = "9f3c" * 16
 TRUNK = "[dialog]\nenabled = true\n[gateways.out.members]\nnorth = "
 API = '[control]\nhttp = "127.0.0.1:8888"\n'
+PAIR = f"""[node]
+secret = "{RANDOM}"
+[cluster]
+peers = {{ 1 = "tcp://127.0.0.1:5555", 2 = "tcp://127.0.0.2:5555" }}
+insecure = true
+tags.vip.address = "127.0.0.10"
+"""
+TCP_AT_VIP = '[listen]\nudp = ["127.0.0.10"]\ntcp = ["127.0.0.10"]\n'
 # A configuration whose last line is the mistake, a part of its error, and the replacement that corrects it.
 MISTAKES = [
     *((f'[node]\nsecret = "{each}"', "secret is a published", (each, RANDOM)) for each in PUBLIC_EXAMPLE_SECRETS),
@@ -41,6 +49,11 @@ MISTAKES = [
     (TRUNK + '{ uri = "sip:[2001:db8::1]" }', "an IPv6 address", ("[di", '[listen]\nudp = ["[::1]"]\n[di')),
     (TRUNK + '{ uri = "sip:127.0.0.1" }', "own address", (".1", ".1:5080")),
     ('[listen]\nws = ["127.0.0.1"]\n[streams]\norigins = ["https://*.a.test"]', "origins", ("*.", "")),
+    (f'{PAIR}[listen]\ntcp = ["127.0.0.10"]\nudp = ["127.0.0.3"]', "lacks the virtual IP", ('.3"', '.10:5070"')),
+    *(
+        (f'{TCP_AT_VIP}{PAIR}contents = ["location"]', "contents lacks", correction)
+        for correction in [('"location"', '"location", "tables"'), ('tcp = ["127.0.0.10"]', "")]
+    ),
 ]
 
 
