@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from proxy.core.context import EventLog, NextHopResolver, WorkerContext
 from proxy.core.local_names import ServerIdentity
+from proxy.core.privacy import ClusterHosts
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.features.access.guard import AccessGuard
 from proxy.features.auth.address_groups import AddressGroups
@@ -49,6 +50,7 @@ def create_worker_context(
     worker.features[PolicyServices] = PolicyServices()
     groups = worker.features[AddressGroups] = AddressGroups()
     protected = worker.features[GatewayAndTrustedAddresses] = GatewayAndTrustedAddresses(groups)
+    worker.features[ClusterHosts] = protected  # type: ignore[assignment]
     worker.features[TollFraudGuard] = TollFraudGuard(protected)
     worker.features[AccessGuard] = AccessGuard()
     worker.features[TopologyHiding] = TopologyHiding(worker)

@@ -123,9 +123,21 @@ def is_trusted_address(worker: WorkerContext, address: Address) -> bool:
     return any(feature.is_in_trust_domain(address) for feature in worker.features.hooks_for_is_in_trust_domain)
 
 
+class ClusterHosts:
+    """The key in `worker.features` of the feature that knows the hosts of the other cluster nodes."""
+
+    cluster_hosts: frozenset[bytes]
+
+
 def describe_offender(worker: WorkerContext, source: Address) -> dict[str, bytes]:
-    """Return the log field for the source of a rejected request. fail2ban must not ban a gateway or an edge proxy."""
-    return {"trusted_source" if is_trusted_address(worker, source) else "source": source.host}
+    """Return the log field for the source of a rejected request.
+
+    A UDP source can be forged, and fail2ban must not ban a gateway, an edge proxy, a cluster node or a virtual IP.
+    """
+    hosts = worker.features[ClusterHosts].cluster_hosts
+    if hosts:
+        hosts = hosts.union([listener.host for listener in worker.server_identity.listeners])
+    return {"trusted_source" if source.host in hosts or is_trusted_address(worker, source) else "source": source.host}
 
 
 def edits_to_remove_asserted_identity(

@@ -2,6 +2,7 @@
 
 import pytest
 
+from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from tests.access.careless_policy import (
     ABROAD,
     ALICE,
@@ -184,10 +185,15 @@ def test_permissions_apply_with_one_tenant(tmp_path, method, header, value):
 
 
 @pytest.mark.parametrize(
-    ("source", "field"), [(STRANGER, "source"), (CARRIER, "trusted_source"), (TRUSTED, "trusted_source")]
+    ("source", "field"),
+    [(STRANGER, "source"), *((each, "trusted_source") for each in (CARRIER, TRUSTED, "10.9.0.2:5060", "own"))],
 )
-def test_log_gives_fail2ban_no_gateway_to_ban(tmp_path, source, field):
+def test_log_gives_fail2ban_no_gateway_or_node_to_ban(tmp_path, source, field):
     kit = make_kit(tmp_path, 'if await request.authorize():\n  request.reply(403, "Relay Forbidden")')
+    worker = kit.world.worker
+    worker.features[GatewayAndTrustedAddresses].set_cluster_hosts([b"10.9.0.2"])
+    if source == "own":  # the virtual IP is among the listeners
+        source = f"{worker.server_identity.listeners[0].host.decode()}:5999"
     for password in ("guess", PASSWORD):
         send_as_alice(kit, aor(ABROAD), password=password, source=source)
     first_fields = {event: next(iter(fields)) for _, event, fields in kit.world.log.events if event.endswith("refused")}
