@@ -111,6 +111,11 @@ def combine_checksums(total: int, row_checksum: int) -> int:
     return (total + row_checksum) % MAX_BIGINT
 
 
+def append_checksum(total: int, row_checksum: int) -> int:
+    """Add a row's checksum to the checksum of a list of rows, whose order matters."""
+    return combine_checksums(total * _HASH_MULTIPLIER, row_checksum)
+
+
 def _hash_text(text: str) -> int:
     digest = blake2b(text.encode("utf-8", "surrogateescape"), digest_size=8).digest()
     return int.from_bytes(digest, "little") >> 1 or 1

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy import text
 
-from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES
+from proxy.storage.provisioned import DEFAULT_REPLICATED_TABLES, combine_checksums
 from proxy.storage.row_messages import decode_database_sync_message, encode_database_sync_response
 from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.servers.subscribers import add_user
 from tests.support.storage.sharing import LOG
+from workers.storage import provisioned_table, provisioning_state
 from workers.storage.provisioned_table import ROWS_PER_PAGE
 from workers.storage.provisioning_state import ProvisioningSyncState
 from workers.storage.setup import run_in_db_transaction
@@ -27,6 +30,7 @@ class Node:
     """A node's database and the storage component that replicates its provisioned rows."""
 
     clock = 1_000_000
+    is_release_1_4 = False  # whose checksums ignore the order of dial plan rules
 
     def __init__(self, number: int, url: str, tables: Sequence[str] = DEFAULT_REPLICATED_TABLES) -> None:
         self.number, self.url, self.tables = number, url, tables
@@ -50,7 +54,12 @@ class Node:
 
     def scan_tables(self) -> dict[str, Any]:
         Node.clock += 1_000
-        return self.rows.scan_for_changes(Node.clock)
+        with (
+            patch.object(provisioned_table, "append_checksum", combine_checksums)
+            if self.is_release_1_4
+            else nullcontext()
+        ):
+            return self.rows.scan_for_changes(Node.clock)
 
     def pull_from(self, other: Node) -> None:
         first = 0
@@ -234,3 +243,67 @@ def test_dropped_table_does_not_block_others(url, templates, tmp_path):
     node.sql("DROP TABLE domain")
     assert node.scan_tables() == {}
     node.rows.close(), two.rows.close()
+
+
+@pytest.mark.parametrize(("later_deletions", "days", "is_remembered"), [(1, 999, True), (2, 89, True), (2, 91, False)])
+def test_returning_node_does_not_bring_a_deleted_row_back(pair, monkeypatch, later_deletions, days, is_remembered):
+    monkeypatch.setattr(provisioning_state, "_RETAINED_TOMBSTONES_PER_TABLE", 2)
+    one, two = pair
+    one.sql("INSERT INTO domain (domain) VALUES ('gone'), ('later0'), ('later1')")
+    one.sql("INSERT INTO address (ip, grp) VALUES ('192.0.2.1', 1), ('192.0.2.2', 1)")
+    sync_all(one, two)
+    for name in ("gone", "later0", "later1")[: 1 + later_deletions]:
+        one.sql(f"DELETE FROM domain WHERE domain = '{name}'")
+        one.scan_tables()
+    one.sql("DELETE FROM address")  # another table's deletions do not count
+    one.scan_tables()
+    monkeypatch.setattr(Node, "clock", Node.clock + days * 86_400_000)
+    one.rows.close()
+    one.start()
+    sync_all(one, two)
+    assert (("gone",) not in two.sql("SELECT domain FROM domain")) == is_remembered
+
+
+RULES = "SELECT match_exp FROM dialplan ORDER BY id"
+
+
+def write_rules(node: Node, *patterns: str) -> None:
+    node.sql("DELETE FROM dialplan")
+    for pattern in patterns:
+        node.sql(f"INSERT INTO dialplan (dpid, pr, match_op, match_exp) VALUES (1, 0, 1, '{pattern}')")
+
+
+def start_with_dialplan(node: Node, is_release_1_4: bool = False) -> None:
+    node.rows.close()
+    node.rows = ProvisioningSyncState(node.url, node.number, ["dialplan"], LOG, is_added_group=True)
+    node.rows.load_replication_state(Node.clock)
+    node.is_release_1_4 = is_release_1_4
+
+
+def test_order_of_dialplan_rules_is_replicated(pair):
+    one, two = pair
+    for node in pair:
+        start_with_dialplan(node)
+    for patterns in (("^0", "^00"), ("^00", "^0")):
+        write_rules(one, *patterns)
+        sync_all(one, two)
+        assert two.sql(RULES) == [(pattern,) for pattern in patterns]
+    write_rules(two, *patterns)
+    assert two.scan_tables() == {}, "new row IDs alone are no change"
+
+
+@on_sqlite
+def test_upgraded_node_keeps_the_dialplan_changes_of_a_peer_with_unordered_checksums(pair):
+    old, upgraded = pair
+    for node in pair:
+        start_with_dialplan(node, is_release_1_4=True)
+    write_rules(old, "^0", "^00")
+    sync_all(*pair)
+    write_rules(old, "^1", "^0", "^00")
+    old.scan_tables()
+    start_with_dialplan(upgraded)
+    sync_all(*pair)
+    assert upgraded.sql(RULES) == [("^1",), ("^0",), ("^00",)]
+    write_rules(upgraded, "^00", "^0", "^1")
+    sync_all(*pair)
+    assert old.sql(RULES) == [("^00",), ("^0",), ("^1",)]

@@ -21,6 +21,7 @@ from proxy.storage.provisioned import (
     DIALPLAN_TABLE,
     MAX_BIGINT,
     RECORD_KEY_COLUMNS,
+    append_checksum,
     combine_checksums,
     record_id_for_key,
     row_checksum,
@@ -63,14 +64,14 @@ class TableScanResult(NamedTuple):
     checksum_by_record_id: dict[int, int]  # checksums of the records that exist
     keys_by_record_id: dict[int, list[str]]  # keys of the records whose rows were re-read
 
-    def add_checksums(self, page: ScannedRowRange) -> None:
+    def add_checksums(self, page: ScannedRowRange, add_checksum: Callable[[int, int], int]) -> None:
         """Add the checksums of those rows of a page that belong to the records in `record_ids`."""
         if self.record_ids.isdisjoint(page.record_ids):
             return
         for record_id, checksum in zip(page.record_ids, page.record_checksums, strict=True):
             if record_id in self.record_ids:
                 total = self.checksum_by_record_id.get(record_id, 0)
-                self.checksum_by_record_id[record_id] = combine_checksums(total, checksum)
+                self.checksum_by_record_id[record_id] = add_checksum(total, checksum)
 
 
 class ReplicatedSqlTable:
@@ -96,6 +97,8 @@ class ReplicatedSqlTable:
         if not key or not set(key) <= set(columns) or not identity:
             raise SipherdError(f"table {name} has no unique key that identifies a row across databases")
         self.name = name
+        # The order of the rows decides between dial plan rules with the same priority.
+        self.add_checksum = append_checksum if name == DIALPLAN_TABLE else combine_checksums
         self.key_columns = list(key)
         self.primary_key = identity
         key_types = [item["type"] for item in inspector.get_columns(name) if item["name"] in identity]
@@ -160,7 +163,7 @@ class ReplicatedSqlTable:
             if pages.get(page_number) is not page:
                 result.record_ids.update(page.record_ids)
         for page in pages.values():  # without a unique key, a changed record may have rows in unchanged pages
-            result.add_checksums(page)
+            result.add_checksums(page, self.add_checksum)
 
     def iter_pages(self, connection: Connection) -> Iterator[PageToScan]:
         """Yield the table in ranges of rows. A range's hash is comparable only within one process."""
@@ -181,7 +184,7 @@ class ReplicatedSqlTable:
         next_key = select(func.min(key)).where(key > bindparam("last"))
 
         def read_rows(bounds: dict[str, int]) -> Sequence[Sequence[Any]]:
-            return connection.execute(self._all_rows_query.where(in_page), bounds).all()
+            return connection.execute(self._all_rows_query.where(in_page).order_by(key), bounds).all()
 
         first = connection.scalar(select(func.min(key)))
         while isinstance(first, int):
@@ -249,7 +252,7 @@ class ReplicatedSqlTable:
         """
         total = 0
         for row in rows:
-            total = combine_checksums(total, row_checksum(self.columns, row.values))
+            total = self.add_checksum(total, row_checksum(self.columns, row.values))
         return total
 
     def replace_records(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
 from typing import Any, Final
 
 import orjson
@@ -22,12 +22,14 @@ from proxy.storage.provisioned import (
     SYNC_BUCKET_COUNT,
     ProvisionedRecordVersionAndChecksums,
     ProvisioningChecksumIndex,
+    combine_checksums,
     initial_record_version,
     is_mass_deletion,
     next_record_version,
     record_bucket_index,
     record_id_for_key,
     record_id_range_of_bucket,
+    row_checksum,
 )
 from proxy.storage.row_messages import (
     SYNC_RESPONSE_TARGET_BYTES,
@@ -51,8 +53,9 @@ from workers.storage.provisioned_table import (
 )
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
 
-# how long a deletion is remembered for nodes that are down
-_TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
+# For nodes that are down, a deletion is remembered until it is this old and its table has this many later ones.
+_MIN_TOMBSTONE_AGE_MS: Final = 90 * 86_400_000
+_RETAINED_TOMBSTONES_PER_TABLE: Final = 100_000
 # a mass deletion is replicated only after it has lasted this long
 _MASS_DELETE_REPLICATION_DELAY_MS: Final = 60_000
 RECORDS_PER_QUERY: Final = 128
@@ -305,6 +308,8 @@ class ProvisioningSyncState:
             key = scan_result.keys_by_record_id.get(record_id, key)
             local_checksum = scan_result.checksum_by_record_id.get(record_id, 0)
             keys.append(key)
+            if table == DIALPLAN_TABLE and key and local_checksum:
+                state = self._migrate_unordered_checksum(key, state, local_checksum)
             if key and local_checksum != state.local_database_checksum:
                 changed_records.append((key, record_id, local_checksum))
             else:
@@ -314,6 +319,23 @@ class ProvisioningSyncState:
         for record_id, state in restored.items():
             self.record_index.set_record_version_and_checksums(table, record_id, state)
         return keys
+
+    def _migrate_unordered_checksum(
+        self, key: list[str], state: ProvisionedRecordVersionAndChecksums, checksum: int
+    ) -> ProvisionedRecordVersionAndChecksums:
+        """Replace the stored checksum of unchanged dial plan rules if it ignores their order, as in release 1.4.
+
+        The record keeps its version, because a new one would overwrite what a peer has changed meanwhile.
+        """
+        table = self.provisioned_tables_by_name[DIALPLAN_TABLE]
+        records = self.read_only_database.run_in_transaction(partial(table.fetch_records, keys=[key]))
+        checksums = [row_checksum(table.columns, row.values) for rows in records.values() for row in rows]
+        if not checksums or reduce(combine_checksums, checksums) != state.local_database_checksum:
+            return state
+        state = state._replace(local_database_checksum=checksum)
+        store = partial(self._store_record_replication_states, states=[(table.name, key, state)])
+        self.writable_database.run_in_transaction(store)
+        return state
 
     def _record_local_changes(
         self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
@@ -606,14 +628,17 @@ def _loses_user_settings(table: ReplicatedSqlTable, columns: list[str], record: 
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
     """Create the tables that store the replication versions, if they are missing.
 
-    Also remove the entries for records that were deleted long ago.
+    Also remove the entries for records that were deleted long ago, in tables that have too many of them.
     """
     for table in (_replication_state_table, schema.provisioned_field_versions_table):
         if not inspect(connection).has_table(table.name):
             table.create(connection)
-    purge_version = max(now_ms - _TOMBSTONE_LIFETIME_MS, 0) << NODE_ID_BITS_IN_VERSION
-    connection.execute(
-        delete(_replication_state_table).where(
-            _replication_state_columns.told == 0, _replication_state_columns.version < purge_version
-        )
-    )
+    columns = _replication_state_columns
+    purge_version = max(now_ms - _MIN_TOMBSTONE_AGE_MS, 0) << NODE_ID_BITS_IN_VERSION
+    for name in connection.scalars(select(columns.table_name).where(columns.told == 0).distinct()).all():
+        is_tombstone = (columns.told == 0) & (columns.table_name == name)
+        newest_first = select(columns.version).where(is_tombstone).order_by(columns.version.desc())
+        oldest_retained = connection.scalar(newest_first.offset(_RETAINED_TOMBSTONES_PER_TABLE - 1).limit(1))
+        if oldest_retained is not None:
+            is_expired = columns.version < min(purge_version, oldest_retained)
+            connection.execute(delete(_replication_state_table).where(is_tombstone, is_expired))

@@ -18,7 +18,7 @@ from sqlalchemy.types import TypeEngine
 from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
-from proxy.storage.provisioned import combine_checksums, group_replicated_tables, row_checksum
+from proxy.storage.provisioned import group_replicated_tables, row_checksum
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
@@ -429,7 +429,7 @@ def _iter_record_checksum_lines(connection: Connection, main: Sequence[str], add
         checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()
-            checksums[key] = combine_checksums(checksums.get(key, 0), row_checksum(table.columns, row.values))
+            checksums[key] = table.add_checksum(checksums.get(key, 0), row_checksum(table.columns, row.values))
         yield from (f"{name} {key} {checksum:016x}" for key, checksum in sorted(checksums.items()))
 
 

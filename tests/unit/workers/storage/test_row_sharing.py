@@ -147,7 +147,7 @@ def test_removal_reaches_node_that_was_offline_for_weeks(context, tmp_path):
         with closing(sqlite3.connect(tmp_path / "1.db")) as database:
             removed = "SELECT COUNT(*) FROM sipherd_provisioned WHERE told = 0"
             results += database.execute(removed).fetchone()
-    assert results == [1, 1, 0]
+    assert results == [1, 1, 1]
 
 
 def test_peer_with_other_tables_is_logged_once_and_ignored_until_equal(context, tmp_path, lines):
