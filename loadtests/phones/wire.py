@@ -17,6 +17,7 @@ T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
 # receive buffer; many phones share a socket and the machine may be busy
 RECEIVE_BUFFER_BYTES = 4 << 20
 SAMPLE_AUDIO_SDP = "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\nm=audio 9 RTP/AVP 0\r\n"
+_PARAMETER_PATTERNS = {name: re.compile(rf";{name}=([^;,>\s]+)") for name in ("branch", "tag")}
 _unique_id_counter = itertools.count(1)
 
 
@@ -27,7 +28,7 @@ class ReceivedSipMessage:
         self.data = data
         head, _, self.body = data.decode("utf-8", "surrogateescape").partition("\r\n\r\n")
         self.start_line, *lines = head.split("\r\n")
-        fields = (line.partition(":") for line in lines)
+        fields = [line.partition(":") for line in lines]
         self.headers = [(name.strip().lower(), value.strip()) for name, _, value in fields]
         self.status = int(self.start_line.split()[1]) if self.start_line.startswith("SIP/2.0 ") else 0
         cseq = self.get("cseq").split()
@@ -38,11 +39,16 @@ class ReceivedSipMessage:
 
     def header_values(self, name: str) -> list[str]:
         """Return all values of a header, given by its full name, in order."""
-        return [value for header_name, value in self.headers if header_name == name.lower()]
+        name = name.lower()
+        return [value for header_name, value in self.headers if header_name == name]
 
     def get(self, name: str) -> str:
         """Return the first value of a header, or "" if it is missing."""
-        return next(iter(self.header_values(name)), "")
+        name = name.lower()
+        for header_name, value in self.headers:
+            if header_name == name:
+                return value
+        return ""
 
     def tag(self, name: str) -> str:
         """Return the tag parameter of the header `name`, which is "from" or "to"."""
@@ -72,7 +78,7 @@ class ReceivedSipMessage:
 
 def _header_parameter(value: str, name: str) -> str:
     """Return a parameter of a header value, or "" if it is missing."""
-    match = re.search(rf";{name}=([^;,>\s]+)", value)
+    match = _PARAMETER_PATTERNS[name].search(value)
     return match[1] if match else ""
 
 

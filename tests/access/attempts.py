@@ -305,6 +305,7 @@ def _retrieve(host: str, sender: Sender) -> bool:
     for leg in [call, *provider.carrier._legs.values()]:
         if leg.is_up:
             leg.send("BYE")
+    provider.carrier._legs.clear()  # otherwise each later attempt would end them again
     return bool(is_retrieved)
 
 
