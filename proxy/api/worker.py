@@ -50,7 +50,7 @@ def create_worker_context(
     worker.features[PolicyServices] = PolicyServices()
     groups = worker.features[AddressGroups] = AddressGroups()
     protected = worker.features[GatewayAndTrustedAddresses] = GatewayAndTrustedAddresses(groups)
-    worker.features[ClusterHosts] = protected  # type: ignore[assignment]
+    worker.features[ClusterHosts] = protected
     worker.features[TollFraudGuard] = TollFraudGuard(protected)
     worker.features[AccessGuard] = AccessGuard()
     worker.features[TopologyHiding] = TopologyHiding(worker)
