@@ -121,6 +121,8 @@ def _run_python_command(argv: list[str]) -> int:
     sys.orig_argv = [sys.executable, *argv]
     if argv[0] == "-P":  # nothing is added to sys.path here anyway
         argv = argv[1:]
+    if argv[0] == str(PROJECT_ROOT / "bin/sipherd"):
+        argv = ["-m", "sipherd", *argv[1:]]
     if argv[:2] == ["-m", "sipherd"]:
         from sipherd import cli
 

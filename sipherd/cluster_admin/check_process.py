@@ -28,6 +28,8 @@ def _check(path: Path, prefix: str, moved: list[str], running_text: str) -> Resp
     except (SipherdError, OSError) as error:
         return Response(errors=[str(error)])
     # A path in the running server's settings may be relative to the configuration's directory, or not.
+    if not json.loads(running_text):  # the server is stopped
+        return Response()
     staged_text = running_text
     for moved_path in moved:
         staged_text = staged_text.replace(moved_path, prefix + moved_path)

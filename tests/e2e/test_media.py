@@ -424,7 +424,7 @@ def test_invite_waiting_for_relay_survives_worker_crash(local_setup):
 
 
 def test_relays_are_loaded_from_database(tmp_path):
-    (tmp_path / "policy.py").write_text(POLICY.replace("media()", "media(engines=3)"))
+    (tmp_path / "policy.py").write_text(POLICY.replace("media()", "media(relay_set=3)"))
     url = f"sqlite:///{tmp_path}/engines.db"
     create_tables(url)
     settings = (

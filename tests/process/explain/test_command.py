@@ -276,5 +276,5 @@ def test_replay_of_nothing_does_not_pass(explain, tmp_path):
 )
 def test_broken_policy_is_reported_with_its_line(explain, tmp_path, monkeypatch, source):
     monkeypatch.setattr(watchdog, "MAX_CPU_S_PER_CALL", 0.1)
-    with pytest.raises(SipherdError, match=r"new\.py:2: "):
+    with pytest.raises(SipherdError, match=rf"new\.py:{len(source.splitlines())}: "):
         explain("--from", ALICE, "112", "--policy", write(tmp_path / "new.py", source))
