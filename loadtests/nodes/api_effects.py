@@ -20,7 +20,7 @@ from loadtests.phones.wire import ReceivedSipMessage
 POLICY: Final = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)

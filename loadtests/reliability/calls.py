@@ -38,7 +38,7 @@ from loadtests.results.command import build_option_parser, run_load_test_and_pri
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request: sipherd.Request) -> None:
     if request.method == "REGISTER":
         request.save()

@@ -47,7 +47,7 @@ _BACKLOG_DRAIN_TIMEOUT_S = 60.0
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request: sipherd.Request) -> None:
     if request.in_dialog:
         request.relay()

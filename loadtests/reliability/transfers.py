@@ -51,7 +51,7 @@ def media(request):
 def story(request):
     return int(re.search(r"\\d+", str(request.from_uri))[0])
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     number = request.uri.user
     if request.method == "REGISTER":

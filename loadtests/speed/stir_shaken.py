@@ -40,7 +40,7 @@ _BENCHMARKED_OPERATIONS = ("plain", "sign", "verify", "verify_chain")
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method != "INVITE":
         request.reply(200)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class DefaultChecks:
-    """The feature of a worker whose policy has `on_request` handlers, and so gets the server's default checks."""
+    """The feature of every worker, unless its policy has `on_every_request(default_checks=False)`."""
 
     recorder_sets: frozenset[str] = frozenset()
     """The gateway sets that the policy uses only as recorders."""

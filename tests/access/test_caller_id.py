@@ -57,7 +57,7 @@ def test_only_a_trusted_sender_asserts_an_identity(tmp_path, body, header):
     assert not any(FORGED.encode() in each.data for each in sent)
     for source in (TRUSTED,) if body == TO_CARRIER else (CARRIER, TRUSTED):
         assert kit.request("INVITE", aor(BOB), source=source, **options)[-1].header(header) == CLAIMS[header]
-    control = make_kit(tmp_path, body, "on_every_request")
+    control = make_kit(tmp_path, body, "on_every_request(default_checks=False)")
     assert control.request("INVITE", aor(BOB), source=STRANGER, **options)[-1].header(header) == CLAIMS[header]
 
 

@@ -35,6 +35,22 @@ async def call(request):
     else:
         await request.relay_to("carriers")
 """
+# As careless, in the style of a Kamailio script.
+EVERY_REQUEST = """
+import sipherd
+
+@sipherd.on_every_request
+async def route(request):
+    request.record_route()
+    if request.in_dialog:
+        request.relay()
+    elif request.method == "REGISTER":
+        request.save()
+    elif phones := request.lookup():
+        request.relay(phones)
+    else:
+        await request.relay_to("carriers")
+"""
 WITH_SERVERS = CARELESS.replace(
     "        request.relay(phones)\n",
     """        request.record_to("srs")
@@ -196,17 +212,22 @@ def start(tmp_path):
     assert [site.kit.log for site in sites if site.kit.count("sipherd:policy_errors")] == []
 
 
-@pytest.mark.parametrize("policy", [*POLICIES.values(), CARELESS, WITH_SERVERS], ids=[*POLICIES, "careless", "servers"])
+@pytest.mark.parametrize(
+    "policy",
+    [*POLICIES.values(), CARELESS, EVERY_REQUEST, WITH_SERVERS],
+    ids=[*POLICIES, "careless", "every request", "servers"],
+)
 def test_policy_passes_every_trial(start, policy):
     faults = [f"{name} {fault}" for name, trial in TRIALS.items() for fault in trial(start(policy))]
     assert not faults, "; ".join(faults)
 
 
 @pytest.mark.parametrize(
-    "name", ["README.md-1", "provider.py", "residential.py", "two_carriers.py", "recipes.md-1", ""]
+    "name",
+    ["README.md-1", "provider.py", "residential.py", "two_carriers.py", "recipes.md-1", "careless", "every request"],
 )
 def test_complete_service_connects_honest_callers(start, name):
-    site = start(POLICIES[name] if name else CARELESS)
+    site = start({**POLICIES, "careless": CARELESS, "every request": EVERY_REQUEST}[name])
     assert site.ann.register() == 200
     for caller, number, callee in [(site.ann, LANDLINE, site.carrier), (site.ann, "112", site.carrier)]:
         assert reaches(caller, number, callee)
@@ -273,9 +294,7 @@ def test_identity_in_a_carriers_response_reaches_the_caller(start):
     assert any(FORGED.encode() in message.data for message in site.ann.received)
 
 
-WITHOUT_CHECKS = CARELESS.replace('on_request("REGISTER")', "on_every_request").replace(
-    '    request.save()\n\n@sipherd.on_request("INVITE")\nasync def call(request):\n', "    request.record_route()\n"
-)
+WITHOUT_CHECKS = EVERY_REQUEST.replace("on_every_request", "on_every_request(default_checks=False)")
 AS_PBX = 'role = "pbx"'
 WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.lookup()", "None")
 

@@ -55,7 +55,7 @@ def test_only_an_actor_is_relayed_unless_the_policy_says_otherwise(tmp_path, nam
     assert bool(list_requests(kit.request("INVITE", uri, caller=OUTSIDER, source=CARRIER))) != is_transit
     for control in (
         make_kit(tmp_path, body.format(", authenticate=False")),
-        make_kit(tmp_path, body.format(""), "on_every_request"),
+        make_kit(tmp_path, body.format(""), "on_every_request(default_checks=False)"),
     ):
         assert list_requests(control.request("INVITE", uri, caller=OUTSIDER, source=STRANGER))
 
@@ -180,7 +180,7 @@ def test_permissions_apply_with_one_tenant(tmp_path, method, header, value):
     assert not arrives(kit.request(method, aor(BOB), source=STRANGER, **options))
     assert arrives(kit.request(method, aor(BOB), source=TRUSTED, **options))
     assert arrives(send_as_alice(kit, aor(BOB), {header: value}, method=method))
-    control = make_kit(tmp_path, "request.relay(request.lookup())", "on_every_request")
+    control = make_kit(tmp_path, "request.relay(request.lookup())", "on_every_request(default_checks=False)")
     assert arrives(control.request(method, aor(BOB), source=STRANGER, **options))
 
 

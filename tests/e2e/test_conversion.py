@@ -54,7 +54,7 @@ def test_converted_default_script_behaves_like_kamailio(default_script, names, t
 @pytest.mark.parametrize("names", [(), ("WITH_NAT",), PASSWORDS], ids=["open", "nat", "passwords"])
 def test_converted_default_script_leaves_acks_to_the_core(default_script, names, tmp_path):
     run(default_script, tmp_path, list(names))
-    assert "@sipherd.on_every_request\n" in (tmp_path / "routing.py").read_text()
+    assert "@sipherd.on_every_request(default_checks=False)\n" in (tmp_path / "routing.py").read_text()
 
 
 def test_side_files_reach_kamailio_and_a_different_header_is_shown(tmp_path, capsys, monkeypatch):

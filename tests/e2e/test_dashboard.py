@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.ours, pytest.mark.skipif(not shutil.which("prometheus"
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

@@ -185,7 +185,7 @@ def test_phones_behind_different_nats_have_two_way_audio(home_networks, phones, 
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.ours
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)

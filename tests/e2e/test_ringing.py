@@ -18,7 +18,7 @@ pytestmark = pytest.mark.ours
 POLICY = '''"""Phones ring for a few seconds, then the voicemail takes the call."""
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request: sipherd.Request) -> None:
     if request.method == "REGISTER":
         request.save()

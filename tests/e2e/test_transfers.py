@@ -159,7 +159,7 @@ def test_transferor_must_authenticate_refer(tmp_path):
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "OPTIONS":
         request.reply(200)

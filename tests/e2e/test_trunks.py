@@ -23,7 +23,7 @@ OUR_NAME = "c1.sbc1.test:5061"  # the hostname by which one carrier knows the se
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

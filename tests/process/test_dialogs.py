@@ -18,7 +18,7 @@ CALL_LIMIT = 5
 POLICY = f"""
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

@@ -22,7 +22,7 @@ from workers.storage.setup import create_tables
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()
@@ -93,7 +93,7 @@ def test_call_fails_over_and_gateway_state_is_kept(make_server, carriers):
 ROUTED = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()
@@ -161,7 +161,7 @@ def test_opensips_tables_route_calls(make_server, carriers):
 CONFERENCES = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     user = request.uri.user
     await request.relay_to("media:1", resource="conf" if user == "1" else user)

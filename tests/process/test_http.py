@@ -217,7 +217,7 @@ table = "registrant"
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if not request.in_dialog:
         request.rate_limit("trunk", 100)

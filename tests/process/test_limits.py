@@ -23,7 +23,7 @@ trusted = ["127.0.0.3/32"]
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.reply(200 if request.rate_limit("trunk") else 503)
 """

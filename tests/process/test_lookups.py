@@ -25,7 +25,7 @@ pytestmark = pytest.mark.compiled
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     user = request.uri.user
     url = f"http://127.0.0.1:WEB/{user}"

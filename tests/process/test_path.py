@@ -18,7 +18,7 @@ REGISTRAR = "127.0.0.2"
 EDGE = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

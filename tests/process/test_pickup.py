@@ -13,7 +13,7 @@ ROUNDS = 8  # with three workers
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

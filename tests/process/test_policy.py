@@ -15,7 +15,7 @@ from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Serv
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     while request.uri.user == "maze":
         pass
@@ -92,7 +92,7 @@ def busy(server: Server) -> bool:
 RUNAWAY_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.uri.user == "labour":
         import os
@@ -146,7 +146,7 @@ def test_policy_out_of_memory_fails_only_its_request_unless_it_has_leaked(make_s
 OUTBOUND_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.relay("sip:bob@127.0.0.1:9")
 """

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.compiled
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.create_dialog()
     if "Identity" in request.headers:

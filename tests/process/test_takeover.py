@@ -25,7 +25,7 @@ PING_S = 1
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()
@@ -183,7 +183,7 @@ TAG_SETTINGS = '[location]\nsharing_tag = "vip"'
 RING_TIMEOUT_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     outcome = await request.relay("sip:gw@GATEWAY", timeout=6)
     if outcome.status == 408:

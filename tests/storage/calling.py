@@ -8,7 +8,7 @@ from loadtests.phones.wire import build_request
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request: sipherd.Request) -> None:
     if request.in_dialog:
         request.relay()

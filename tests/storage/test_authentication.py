@@ -31,7 +31,7 @@ PASSWORD = "correct-horse"
 TRUNK_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request: sipherd.Request) -> None:
     trunk = request.check_source_address(1)
     await request.alias_lookup()
@@ -333,7 +333,7 @@ async def find_password(server, name, realm):
     return answer.first["secret"] if answer.rows else None
 
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if await request.authorize():
         request.save()

@@ -86,7 +86,7 @@ request_route {{
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     host, result = request.uri.host, "local" if request.is_for_us else "none"
     if request.method == "REGISTER":

@@ -30,7 +30,7 @@ WRITE_THROUGH = 'mode = "single-instance-sql-write-through"'
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.came_by_our_route:
         request.relay()

@@ -39,7 +39,7 @@ QUERIES = {
 }
 
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REGISTER":
         request.save()
@@ -154,7 +154,7 @@ CHANGES = {
 }
 
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     kind, _, prefix = request.uri.user.partition(".")
     change = request.sql_execute(CHANGES[kind], prefix=prefix, gateway="it's", cost=197, timeout=3)
@@ -180,7 +180,7 @@ def test_sql_execute_changes_rows(url, engine, rows, make_node, make_phone):
 TRANSLATE_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     found = request.translate(request.uri.user, plan=7)
     request.reply(200, f"{found.number} {found.attrs}" if found else "none")

@@ -408,7 +408,7 @@ def test_reload_changes_the_token_but_cannot_remove_it(start):
 CARRIER_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

@@ -2,5 +2,5 @@
 
 from typing import Final
 
-# The opening of a policy with one handler for all requests, and so without the default checks. Its body follows.
-EVERY_REQUEST: Final = "import sipherd\n@sipherd.on_every_request\nasync def route(request):\n"
+# The opening of a policy with one handler for all requests, without the default checks. Its body follows.
+EVERY_REQUEST: Final = "import sipherd\n@sipherd.on_every_request(default_checks=False)\nasync def route(request):\n"

@@ -100,7 +100,7 @@ class RoutingScript:
 
     @property
     def has_default_checks(self) -> bool:
-        """True if the server checks senders and caller IDs. It does not for `on_every_request`."""
+        """True if the server checks senders and caller IDs, as it does without `default_checks=False`."""
         return self.handlers.has_default_checks
 
     @property

@@ -25,7 +25,7 @@ _TOLERANCE_S = 2
 _POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog and request.came_by_our_route:
         request.relay()

@@ -127,15 +127,16 @@ def on_in_dialog(*methods: Any) -> Any:
 @overload
 def on_every_request(handler: RequestHandler) -> RequestHandler: ...
 @overload
-def on_every_request(*, acks: bool = False) -> Callable[[RequestHandler], RequestHandler]: ...
-def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
-    """Register `async def handler(request)` for all requests. This disables the server's built-in
-    default checks and actions, so the handler must do everything itself.
+def on_every_request(
+    *, acks: bool = False, default_checks: bool = True
+) -> Callable[[RequestHandler], RequestHandler]: ...
+def on_every_request(handler: Any = None, *, acks: bool = False, default_checks: bool = True) -> Any:
+    """Register `async def handler(request)` for all requests, including those that the server would route itself.
 
     This is the model of a Kamailio or OpenSIPS script, so `sipherd convert` uses it. The handler
     itself must add Record-Route, check `came_by_our_route` before it relays an in-dialog request,
-    reject preloaded routes and respond to OPTIONS. It must also authenticate senders and screen caller
-    IDs, because `save` and the relay methods then do neither. The server still handles CANCEL. A policy with
+    reject preloaded routes and respond to OPTIONS. The server still handles CANCEL, and `save` and the
+    relay methods check the sender and the caller ID as in any other handler. A policy with
     this handler can have no `on_request` or `on_in_dialog` handler.
 
     With `acks=True`, the handler runs for each retransmission of an ACK. By then the server has restored
@@ -155,6 +156,8 @@ def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
     Args:
         acks: Also pass the ACKs that match no transaction, such as the ACK for a 2xx. The server
             then drops each one that the handler does not relay. Responses to an ACK are ignored.
+        default_checks: With False, the server authenticates no sender, screens no caller ID, hides no withheld
+            number and trusts all gateways alike, so the handler must do all that. It is for converted scripts.
 
     Raises:
         TypeError: The handler is not an `async def` with one parameter.
@@ -170,7 +173,8 @@ def on_every_request(handler: Any = None, *, acks: bool = False) -> Any:
                 request.record_route()
                 request.relay(request.lookup())
     """
-    register = partial(_register_handler, "on_every_request", options={"acks": acks})
+    options = {"acks": acks, "default_checks": default_checks}
+    register = partial(_register_handler, "on_every_request", options=options)
     return register if handler is None else register(handler)
 
 

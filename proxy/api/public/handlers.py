@@ -55,7 +55,7 @@ class PolicyHandlers:
         on_every_request = self._single_handler_of_kind("on_every_request")
         self.route = dispatcher.route if on_every_request is None else CatchAllRequestDispatcher(on_every_request).route
         self.handles_invites = "INVITE" in initial_handlers or on_every_request is not None
-        self.has_default_checks = on_every_request is None
+        self.has_default_checks = all(item.options.get("default_checks", True) for item in registered_handlers)
         self.handles_acks = any(item.options.get("acks") for item in registered_handlers)
         self.on_reply = None if on_reply is None else dispatcher.run_on_reply_handler
         self.on_branch: BranchHandler | None = on_branch and partial(_call_on_branch, on_branch)

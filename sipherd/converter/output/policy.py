@@ -215,8 +215,8 @@ class PolicyBuilder:
         initial = [
             f"    {item} = {value}" for item, value in summary.initial_value_by_variable.items() if item in names
         ]
-        options = "(acks=True)" * (SCRIPT_PROPERTY_ROUTES_ACKS in self.translator.constants)
-        decorator = [f"@sipherd.on_every_request{options}"] * (key == MAIN_ROUTE)
+        options = "acks=True, " if SCRIPT_PROPERTY_ROUTES_ACKS in self.translator.constants else ""
+        decorator = [f"@sipherd.on_every_request({options}default_checks=False)"] * (key == MAIN_ROUTE)
         lines = [*decorator, head, f'    """{_route_docstring(self._route_block_for_key(key), key)}"""', *initial, body]
         return "\n" + "\n".join(lines) + "\n"
 

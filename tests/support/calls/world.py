@@ -21,7 +21,7 @@ Policy = Callable[[sipherd.Request], Coroutine[Any, Any, None]]
 
 
 def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
-    """Return a script with `policy` as its `on_every_request` handler.
+    """Return a script with `policy` as its `on_every_request` handler, without the default checks.
 
     It counts as using what any function of the policy's module uses, except topology hiding.
     """
@@ -30,7 +30,8 @@ def script_of(policy: Policy, on_reply: Any = None) -> RoutingScript:
     names = frozenset(name for code in codes for name in getattr(code, "co_names", ())) - {"hide_topology", "b2bua"}
     by_decorator = {"on_every_request": policy, "on_reply": on_reply}
     handlers = PolicyHandlers(
-        [HandlerRegistration(*item, (), {}, "") for item in by_decorator.items() if item[1]], names
+        [HandlerRegistration(*item, (), {"default_checks": False}, "") for item in by_decorator.items() if item[1]],
+        names,
     )
     return RoutingScript(handlers, referenced_identifiers=names)
 

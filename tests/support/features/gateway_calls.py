@@ -23,7 +23,7 @@ TRUNK = {
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

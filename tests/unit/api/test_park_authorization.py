@@ -11,7 +11,7 @@ from sipherd.testing.policy_kit import PolicyKit
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

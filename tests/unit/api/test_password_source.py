@@ -31,7 +31,7 @@ async def find_password(server, name, realm):
         raise KeyError(name)
     return PASSWORDS.get(name)
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if await request.authorize():
         request.reply(200)

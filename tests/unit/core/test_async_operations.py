@@ -333,7 +333,7 @@ TABLE = """
 SCRIPT = """
     import sipherd
 
-    @sipherd.on_every_request
+    @sipherd.on_every_request(default_checks=False)
     async def route(request):
         answer = await request.sql_query(
             "SELECT gateway, cost FROM routes WHERE :number LIKE prefix || :any"
@@ -379,7 +379,7 @@ def test_policy_timeout_is_passed_to_database(kit):
         """
         import sipherd
 
-        @sipherd.on_every_request
+        @sipherd.on_every_request(default_checks=False)
         async def route(request):
             await request.sql_query("SELECT 1", timeout=2.5)
             done = await request.sql_execute("DELETE FROM routes", timeout=1.5)
@@ -554,7 +554,7 @@ def test_too_many_rows_fail_the_query(kit):
         """
         import sipherd
 
-        @sipherd.on_every_request
+        @sipherd.on_every_request(default_checks=False)
         async def route(request):
             answer = await request.sql_query("SELECT prefix FROM routes")
             request.reply(200, f"{len(answer.rows)} {answer.failure}")

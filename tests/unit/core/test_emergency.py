@@ -108,7 +108,7 @@ def test_overloaded_server_accepts_emergency_call(tmp_path, uri, desk):
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.join_profile("trunk", "a", limit=1) and request.rate_limit("calls", 1):
         request.relay("sip:192.0.2.8")

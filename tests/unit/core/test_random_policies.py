@@ -209,7 +209,7 @@ ACK_STEPS = (
     *("change_from(user='x')", "add_path()", "redirect_on_hang_up('sip:carol@example.com')"),
 )
 ACK_POLICY = """
-@sipherd.on_every_request(acks=True)
+@sipherd.on_every_request(acks=True, default_checks=False)
 async def route(request):
     if request.method == "INVITE":
         request.{setup}

@@ -9,7 +9,7 @@ from tests.support.calls.bench import CALLER, request
 from tests.support.decorated_policies import BOB, CARRIERS, kit_for, logged
 
 POLICY = """
-    @sipherd.on_every_request(acks={acks})
+    @sipherd.on_every_request(acks={acks}, default_checks=False)
     async def route(request):
         if request.method == "ACK":
             request.log("ack")

@@ -29,7 +29,7 @@ TEAMS_REFERRER = "<sip:198.51.100.7:5060;x-m=8:orgid:2c3d;x-t=4e;x-ti=5f;x-tt=aG
 BACK_TO_GATEWAY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REFER":
         await request.transfer()

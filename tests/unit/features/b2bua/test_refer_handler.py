@@ -10,7 +10,7 @@ from tests.support.b2bua.answered_call import EXTERNAL_URI, Call
 REDIRECT_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REFER":
         await request.transfer()

@@ -18,7 +18,7 @@ from tests.support.b2bua.answered_call import Call
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REGISTER":
         request.save()

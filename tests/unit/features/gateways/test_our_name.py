@@ -24,7 +24,7 @@ NAME = "c1.sbc.example.net:5070"
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

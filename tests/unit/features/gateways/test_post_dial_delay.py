@@ -17,7 +17,7 @@ from tests.support.features.gateway_calls import challenge
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     way = await request.relay_to("carriers"{options})
     taken = way.gateway.name if way.gateway else "nobody"

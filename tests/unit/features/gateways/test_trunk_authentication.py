@@ -41,7 +41,7 @@ from tests.support.policy_text import EVERY_REQUEST
 RETARGETING_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         outcome = await request.relay()

@@ -18,7 +18,7 @@ REGISTRAR = "192.0.2.50:5060"
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REGISTER":
         request.add_path()

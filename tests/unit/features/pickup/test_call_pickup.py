@@ -17,7 +17,7 @@ from sipherd.testing.policy_kit import PolicyKit, credentials
 POLICY = """
 import sipherd
 from pathlib import Path
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.in_dialog:
         request.relay()

@@ -72,7 +72,7 @@ def test_disconnected_phone_gets_push_and_rings_after_register(phones):
 FOR_EACH = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REGISTER":
         return request.save()

@@ -20,7 +20,7 @@ from tests.support.policy_text import EVERY_REQUEST
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if not request.is_for_us:
         request.reply(403)
@@ -178,7 +178,7 @@ def test_follow_reports_why_redirect_target_was_not_called(tmp_path):
 BILLING_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.record_route()
     payer = request.transferred_by and request.transferred_by.aor
@@ -271,7 +271,7 @@ def test_redirect_contact_with_highest_q_is_followed(kit, lower_q, more):
 LOGGING_POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.record_route()
     row = request.check_source_address(1) is not None
@@ -306,7 +306,7 @@ def test_forwarded_call_does_not_inherit_privileges_of_caller(tmp_path):
 RENAMING = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     request.record_route()
     if request.in_dialog:

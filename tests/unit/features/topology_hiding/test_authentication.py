@@ -19,7 +19,7 @@ CARRIERS = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REFER":
         await request.transfer()

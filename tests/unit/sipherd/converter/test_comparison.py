@@ -73,7 +73,7 @@ def test_peers_complete_a_call(tmp_path, options, steps):
 
 
 def test_caller_sends_in_dialog_requests_to_its_outbound_proxy(tmp_path):
-    policy = "import sipherd\n@sipherd.on_every_request\nasync def relay(r): r.relay()\n"
+    policy = "import sipherd\n@sipherd.on_every_request(default_checks=False)\nasync def relay(r): r.relay()\n"
     (tmp_path / "routing.py").write_text(policy)
     player = ScenarioPlayer(KitNetwork(PolicyKit(tmp_path / "routing.py")), "example.com")
     direct = Scenario("", "INVITE", BOB)

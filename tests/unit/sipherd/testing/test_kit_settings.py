@@ -41,7 +41,7 @@ default_expires = 300
 POLICY = """
 import sipherd
 
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request):
     if request.method == "REGISTER":
         request.save()

@@ -63,7 +63,7 @@ BATCH = 64
 SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 LOGGING_POLICY = b"""
 import sipherd
-@sipherd.on_every_request
+@sipherd.on_every_request(default_checks=False)
 async def route(request): request.hide_topology(), request.park("1"), request.change_from()
 @sipherd.password_source
 async def find_password(server, user, realm): return None
