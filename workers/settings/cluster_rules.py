@@ -100,7 +100,9 @@ def find_cluster_config_errors(config: Config) -> list[SettingProblem]:
     cluster = config.cluster
     if not cluster.is_clustering_enabled:
         errors = [*_check_sharing_tags(config)]
-        if cluster != ClusterSettings.model_construct():
+        defaults = ClusterSettings.model_construct()
+        # `seed` shows no intent to form a cluster, because the sample file of 1.4 sets it.
+        if any(value != getattr(defaults, name) for name, value in cluster if name != "seed"):
             message = f"[cluster] needs bind, or node {config.node.id} in peers: {CLUSTER_URL_HINT}"
             errors.append((("cluster",), message))
         return errors

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import tomllib
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, get_args
@@ -17,7 +18,7 @@ from pydantic_core import ErrorDetails
 
 from proxy.errors import ConfigError
 from workers.settings.certain_mistakes import find_certain_mistakes
-from workers.settings.cross_checks import find_cross_setting_errors
+from workers.settings.cross_checks import SettingProblem, find_cross_setting_errors
 from workers.settings.host_values import AddressUnavailable
 from workers.settings.node_identity import add_default_bind
 from workers.settings.removed import find_removed_settings
@@ -45,15 +46,28 @@ def load_config(path: Path, secrets: NeededSecrets = NeededSecrets.ALL, text: st
 
 
 def load_server_config(path: Path, text: str | None = None) -> Config:
-    """Load a configuration that a server is to run with. Also reject certain mistakes and removed settings."""
+    """Load a configuration that a server is to run with. Also reject certain mistakes and removed settings.
+
+    Removed settings are reported first, because other errors may follow from them.
+    """
     path = path.absolute()
     if text is None:
         text = read_config_text(path)
-    config, lines = load_config(path, text=text), find_key_lines(text)
-    problems = [*find_removed_settings(parse_config_toml(path, text)), *find_certain_mistakes(config)]
-    if mistakes := [(line_of_key(lines, key_path) or 1, message) for key_path, message in problems]:
-        raise ConfigError(_format_messages(path, mistakes))
+    removed = _format_problems(path, text, find_removed_settings(parse_config_toml(path, text)))
+    try:
+        config = load_config(path, text=text)
+    except ConfigError as error:
+        if removed:
+            raise ConfigError(removed + error.errors) from None
+        raise
+    if errors := removed + _format_problems(path, text, find_certain_mistakes(config)):
+        raise ConfigError(errors)
     return config
+
+
+def _format_problems(path: Path, text: str, problems: Iterable[SettingProblem]) -> list[str]:
+    lines = find_key_lines(text)
+    return _format_messages(path, [(line_of_key(lines, key_path) or 1, message) for key_path, message in problems])
 
 
 def _format_messages(path: Path, messages: list[tuple[int, str]]) -> list[str]:

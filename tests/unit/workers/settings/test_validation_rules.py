@@ -85,7 +85,7 @@ RULES = [
     *((TWO + f'contents = ["{name}"]', f"contents has {name}, but [dialog] is not enabled",
        TWO + f'contents = ["{name}"]\n' + CALLS)
       for name in ("dialogs", "subscriptions", "profiles")),
-    ("[cluster]\nseed = true", "1: [cluster] needs bind, or node 1 in peers", ""),
+    ("[cluster]\nrepair_seconds = 7", "1: [cluster] needs bind, or node 1 in peers", "[cluster]\nseed = false"),
     (PAIR, "1: [cluster] needs a [node] secret", TWO),
     (TWO.replace(OTHER, ""), "3: [cluster] needs peers, or from_database = true", TWO),
     (TWO.replace("2 =", "1 ="), "6: [cluster] peers lists node 1, which is this node", TWO),
