@@ -8,7 +8,8 @@ import shutil
 import signal
 import sys
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
@@ -19,6 +20,7 @@ from workers.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessSpec, set_process_title
 from workers.settings.file import UnavailableAddressError, load_server_config
 from workers.settings.sections import Config
+from workers.settings.toml_file import runtime_dir
 from workers.supervisor import signals, upgrade_state
 from workers.supervisor.generations import create_initial_process_slots
 from workers.supervisor.process import Supervisor
@@ -28,8 +30,9 @@ from workers.supervisor.slots import ChildProcesses
 from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
 from workers.supervisor.task_launcher import TaskManagerLauncher
-from workers.supervisor.upgrade import report_dry_run_success
+from workers.supervisor.upgrade import report_dry_run_refusal, report_dry_run_success
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
+from workers.supervisor.upgrade_refusal import store_refusal
 from workers.supervisor.upgrade_restore import (
     adopt_inherited_children,
     adopt_inherited_resources,
@@ -43,13 +46,29 @@ from workers.system.version import INSTALLATION_DIRECTORY, VERSION
 
 def run(file: Path) -> int:
     """Implement `sipherd run`: load the configuration, run the server, return the exit status."""
+    with report_upgrade_refusal(file):
+        return start_server(_load_config_for_start(file))
+
+
+@contextmanager
+def report_upgrade_refusal(file: Path) -> Iterator[None]:
+    """In an upgrade's dry run, report an error to the server and to `sipherd upgrade`, and exit."""
     try:
-        config = _config_before_failed_upgrade() or load_server_config(file)
+        yield
+    except SipherdError as error:
+        if UPGRADE_DRY_RUN_ENV_VAR not in os.environ:
+            raise
+        store_refusal(runtime_dir(file), str(error))
+        raise SystemExit(report_dry_run_refusal(str(error))) from None
+
+
+def _load_config_for_start(file: Path) -> Config:
+    try:
+        return _config_before_failed_upgrade() or load_server_config(file)
     except ConfigError as error:
         is_temporary = isinstance(error, UnavailableAddressError)
         error.exit_status = ExitStatus.BIND_FAILED if is_temporary else ExitStatus.BAD_CONFIGURATION
         raise
-    return start_server(config)
 
 
 def start_server(config: Config) -> int:

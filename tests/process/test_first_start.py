@@ -106,6 +106,12 @@ def test_uncompiled_server_refuses_to_start_by_default(make_server, clone):
     starter.close()
 
 
+def test_error_in_the_policy_reaches_stderr_although_the_log_is_a_file(make_server):
+    server = make_server(f'{SETTINGS}file = "own.log"\n', "sip", "async def on_request(request): pass\n")
+    assert server.launch().wait(WAIT_TIMEOUT_S) == 1
+    assert server.log_path.read_text().count("on_request needs a decorator") == 1
+
+
 @pytest.mark.parametrize("call", ["need_modules", "compile_modules || true"])
 def test_failed_compilation_removes_built_marker(tmp_path, call):
     for directory in ("proxy", "workers", ".ci", ".venv/bin"):

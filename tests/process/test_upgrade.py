@@ -180,9 +180,10 @@ def test_upgrade_rejects_what_check_rejects(running):
     policy = "import sipherd\n@sipherd.on_request()\nasync def handle(request):\n    nothing()\n"
     (running.directory / "own.py").write_text(policy)
     running.config_path.write_text(running.config_path.read_text() + '\n[routing]\nscript = "own.py"\n')
-    with pytest.raises(SipherdError, match="has refused the upgrade"):
+    with pytest.raises(SipherdError, match=r"has refused the upgrade.*\n.*own.py:4: nothing is not defined"):
         upgrade_server(running.runtime_dir)
     assert "own.py:4: nothing is not defined" in running.log
+    assert "exit status" not in running.log
     assert running.children() == before
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
+from workers.supervisor.upgrade_refusal import pop_refusal
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
 _UPGRADE_TIMEOUT_S: Final = 300.0  # the trial run alone may take 120 s
@@ -28,6 +29,7 @@ def upgrade_server(directory: Path) -> None:
     before = _read_counts(directory)
     if not (pid := supervisor_pid(directory)):
         raise ServerNotRunning(f"no server is running in {directory}")
+    pop_refusal(directory)  # left by an upgrade that was started by a signal
     os.kill(pid, signal.SIGUSR2)
     counts, deadline = before, time.monotonic() + _UPGRADE_TIMEOUT_S
     while not (outcomes := [name for name in before if counts[name] > before[name]]):
@@ -38,6 +40,8 @@ def upgrade_server(directory: Path) -> None:
         time.sleep(_POLL_INTERVAL_S)
         with suppress(SipherdError):  # the control process is being replaced
             counts = _read_counts(directory)
+    if outcomes[0] == "upgrades_refused" and (reason := pop_refusal(directory)):
+        raise SipherdError(f"the server has refused the upgrade and keeps running:\n{reason}")
     if error := _ERROR_BY_STATISTIC[outcomes[0]]:
         raise SipherdError(error)
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import copy
 import enum
 import gc
+import os
 import sys
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -250,6 +252,13 @@ def _import_and_freeze(module: str) -> None:
             gc.enable()
 
 
+def _print_start_error(process_context: ChildProcessContext, error: ConfigError) -> None:
+    """Write an error to stderr if the log goes to a file, so that the operator who starts the server sees it."""
+    if process_context.config.log.file and process_context.is_first_process_of_role:
+        with suppress(OSError):
+            os.write(2, f"{error}\n".encode(errors="replace"))
+
+
 def run_child_entry_point(process_context: ChildProcessContext, spec: ChildProcessSpec) -> int:
     """Run the main function of a child process and return the process's exit code.
 
@@ -259,6 +268,7 @@ def run_child_entry_point(process_context: ChildProcessContext, spec: ChildProce
         return spec.load_entry_point()(process_context)
     except ConfigError as error:
         process_context.log.error("cannot start", reason=error)
+        _print_start_error(process_context, error)
         return ExitCode.CONFIG_ERROR
     except ShmError as error:
         process_context.log.error("shared file unusable", reason=error)

@@ -18,7 +18,7 @@ import orjson
 
 from proxy.errors import SipherdError
 from proxy.limits import counters
-from workers.runtime.child import BOOT_DEADLINE_S
+from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.generations import wake_child
 from workers.supervisor.reload import target_worker_count
 from workers.supervisor.slots import ChildProcesses, ChildProcessSlot, ProcessExit
@@ -240,12 +240,20 @@ def _exec_dry_run(program: ServerCommandLine, state: UpgradeState, report_fd: in
 def parse_version_from_upgrade_dry_run(process_exit: ProcessExit, output_lines: list[str]) -> str:
     """Return the program version that an upgrade's dry run reported; raise `SipherdError` if the dry run failed."""
     last_line = output_lines[-1] if output_lines else "no output"
+    if process_exit.code == ExitCode.CONFIG_ERROR:
+        raise SipherdError(last_line[:MAX_ERROR_MESSAGE_CHARS])
     if process_exit.code != 0:
         raise SipherdError(f"{last_line[-MAX_ERROR_MESSAGE_CHARS:]} ({process_exit})")
     try:
         return str(orjson.loads(last_line)["version"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
         raise SipherdError("it does not support in-place upgrades") from None
+
+
+def report_dry_run_refusal(reason: str) -> int:
+    """Print why this version cannot take over, and return the exit status that tells a refusal from a crash."""
+    print(reason.replace("\n", " "), flush=True)  # the running server logs only the last line
+    return ExitCode.CONFIG_ERROR
 
 
 def report_dry_run_success() -> None:

@@ -19,7 +19,7 @@ from proxy.errors import ConfigError, SipherdError
 from workers.process_roles import build_child_process_specs
 from workers.runtime.child import ChildProcessContext
 from workers.settings.file import load_config
-from workers.start import run_supervisor
+from workers.start import report_upgrade_refusal, run_supervisor
 from workers.udp import process as udp_worker
 
 HEARTBEAT_MS = 100
@@ -89,7 +89,8 @@ def main(file: str, worker: str) -> int:
             replace(spec, entry_point=WORKERS[worker]) if spec.reads_sip_udp_sockets else spec
             for spec in build_child_process_specs(config)
         ]
-        return run_supervisor(config, specs)
+        with report_upgrade_refusal(Path(file)):
+            return run_supervisor(config, specs)
     except (ConfigError, SipherdError) as error:
         print(error, file=sys.stderr)
         return 1
