@@ -15,6 +15,7 @@ _MODULES: Final = (
     "proxy.api.request",
     "proxy.api.server",
     "proxy.registrar.lookup",
+    "proxy.sip",  # its parsers return bytes, which never equal the API's text
     "workers.policy_kit",
 )
 _DECORATOR_BY_HANDLER_NAME: Final = {
@@ -22,7 +23,40 @@ _DECORATOR_BY_HANDLER_NAME: Final = {
     "on_reply": "on_reply",
     "find_password": "password_source",
 }
-_ADVICE: Final = 'Port the policy to `import sipherd`: see "Porting a policy of the first API" in docs/upgrade.md.'
+# The attributes of each class and the parameters of each method that have another name now.
+_FORMER_NAMES_BY_OWNER: Final = {
+    "Request": (
+        *("add_header", "description", "fetch", "follow", "hide", "is_from_colleague", "is_unsupported", "last_hop"),
+        *("listener", "message", "on_hang_up", "other_side", "peer_names", "pipe", "remove_header", "replace_header"),
+        *("stand_between", "take_report", "watch"),
+    ),
+    "Reply": ("add_header", "description", "message", "remove_header", "replace_header"),
+    "Address": ("hostport",),
+    "Dialog": ("did", "record"),
+    "Response": ("named",),
+    "Target": ("methods",),
+    "Uri": ("is_sip", "param", "raw", "transport"),
+    "anchor_media": ("engines",),
+    "authorize": ("own",),
+    "change_from": ("display",),
+    "change_to": ("display",),
+    "park": ("back_to", "seconds"),
+    "relay": ("ring_on", "silence"),
+    "relay_to": ("at_most", "try_next"),
+    "send_request": ("caller",),
+    "transfer": ("on_leave",),
+}
+_SEE_MANUAL: Final = 'see "Porting a policy of the first API" in docs/upgrade.md'
+_ADVICE: Final = f"Port the policy to `import sipherd`: {_SEE_MANUAL}."
+
+
+def advise_on_former_name(owner: str, name: str) -> str:
+    """Return advice, after a colon, if `name` was an attribute of the class or a parameter of the method `owner`.
+
+    Return "" for any other name.
+    """
+    is_former = name in _FORMER_NAMES_BY_OWNER.get(owner, ())
+    return f": for this name of the first policy API, {_SEE_MANUAL}" if is_former else ""
 
 
 def reject_first_api_imports(policy: PolicyCode, path: Path) -> None:

@@ -333,9 +333,7 @@ class ScriptAnalysis:
         function = self.resolve_called_function(call)
         if function is None or any(isinstance(item, ast.Starred) for item in call.args):
             return None
-        parameter_names = [item.arg for item in function.args.posonlyargs + function.args.args]
-        if self._is_bound_method_call(call.func, function):
-            parameter_names = parameter_names[1:]
+        parameter_names = self.list_positional_parameters(call, function)
         known_types, has_changed = self.parameter_types[function], False
         for name, kind in [
             (parameter_names[index], kind) for index, kind in positional if index < len(parameter_names)
@@ -343,6 +341,11 @@ class ScriptAnalysis:
             if kind is not None and name not in known_types:
                 known_types[name], has_changed = kind, True
         return function if has_changed else None
+
+    def list_positional_parameters(self, call: ast.Call, function: FunctionNode) -> list[str]:
+        """Return the names of the parameters of `function` that receive the positional arguments of `call`."""
+        names = [item.arg for item in function.args.posonlyargs + function.args.args]
+        return names[1:] if self._is_bound_method_call(call.func, function) else names
 
     def _is_bound_method_call(self, called: ast.expr, function: FunctionNode) -> bool:
         """Return True if calling the expression `called` passes `self` or `cls` implicitly to `function`."""

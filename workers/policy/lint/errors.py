@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
 from proxy.features.tasks.task import Task
+from workers.policy.first_api import advise_on_former_name
 from workers.policy.lint.analysis import API_SERVER_AND_REQUEST_CLASSES, ScriptAnalysis
 from workers.policy.lint.api_types import describe_class_members
 from workers.policy.lint.blocking_calls import task_warnings
@@ -127,7 +128,8 @@ def _find_unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
         if item.attr not in known_names and not issubclass(kind, Enum):
             is_api_object = analysis.infer_api_class(item.value) is not None
             owner = f"a {kind.__name__.lower()}" if is_api_object else f"`{ast.unparse(item.value)}`"
-            message = f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known_names)}."
+            hint = _suggest_api_name(kind.__name__, item.attr, known_names)
+            message = f"{owner} has no attribute `{item.attr}`{hint}."
             yield LintError(analysis.source_file_of_node(item).path, item.lineno, message)
 
 
@@ -182,11 +184,8 @@ def _find_invalid_api_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
         except TypeError as error:
             parameter_names = {*signature.parameters}
             unknown_name = next((name for name in names if name and name not in parameter_names), "")
-            problem = (
-                f"has no parameter `{unknown_name}`{_did_you_mean(unknown_name, parameter_names)}"
-                if unknown_name
-                else f"is {error}"
-            )
+            hint = _suggest_api_name(call.func.attr, unknown_name, parameter_names)
+            problem = f"has no parameter `{unknown_name}`{hint}" if unknown_name else f"is {error}"
             message = f"`{call.func.attr}` {problem}."
             yield LintError(analysis.source_file_of_node(call).path, call.lineno, message.replace("is too", "gets too"))
 
@@ -553,6 +552,10 @@ _CONFIG_CHECK_BY_API_METHOD: Final[dict[str, Callable[[_CallArguments, Config], 
     "table": _check_script_table_declared,
     "unpark": _check_dialogs_enabled,
 }
+
+
+def _suggest_api_name(owner: str, name: str, valid_names: set[str]) -> str:
+    return advise_on_former_name(owner, name) or _did_you_mean(name, valid_names)
 
 
 def _did_you_mean(name: str, valid_names: set[str]) -> str:

@@ -13,6 +13,7 @@ from typing import Final
 from proxy.api.public.values import User
 from workers.policy.lint.analysis import Finding, ScriptAnalysis
 from workers.policy.lint.blocking_calls import blocking_call_warnings
+from workers.policy.lint.stale_bytes import OriginTracer
 from workers.policy.lint.value_types import find_value_errors
 
 # types that are not callable
@@ -29,9 +30,10 @@ _MIN_METHOD_SIMILARITY: Final = 0.65
 def find_likely_bugs(analysis: ScriptAnalysis) -> Iterator[Finding]:
     """Yield each likely bug as (AST node, message)."""
     yield from _check_user_parameters(analysis)
+    tracer = OriginTracer(analysis)
     for text in analysis.sources:
         for node in ast.walk(text.tree):
-            yield from find_value_errors(analysis, node)
+            yield from [*find_value_errors(analysis, node)] or tracer.find_stale_bytes(node)
             if isinstance(node, ast.Attribute):
                 yield from _check_uncalled_method(analysis, node)
             elif isinstance(node, ast.Call):

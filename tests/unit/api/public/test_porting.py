@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.errors import ConfigError
+from sipherd.testing import PolicyKit
 from tests.support.decorated_policies import BOB, invite_handler, kit_for, logged, write_policy
 from workers.policy.lint.errors import lint_script
 from workers.policy.policy_script import compile_script, load_policy
@@ -39,7 +40,9 @@ def find_errors(directory: Path, statement: str) -> list[str]:
 @pytest.mark.parametrize(("old", "new"), [pair for row in NAMES for pair in zip(*row, strict=True)])
 def test_check_reports_the_old_form_and_accepts_the_new(tmp_path, old, new):
     if not old.startswith("request.reply"):  # which raises TypeError when it runs
-        assert find_errors(tmp_path, old)
+        errors = find_errors(tmp_path, old)
+        assert errors
+        assert all(re.search(ADVICE, error) for error in errors if " has no " in error)
     assert find_errors(tmp_path, new) == []
 
 
@@ -50,6 +53,13 @@ def test_handler_is_rejected_until_it_is_decorated(tmp_path, old, new):
             load_policy(write_policy(tmp_path, f"{old}: pass\n{other_handler}"))
     (handler,) = load_policy(write_policy(tmp_path, f"{new}\n{old}: pass\n")).handlers.registered_handlers
     assert new == f"@sipherd.{handler.decorator_name}"
+
+
+def test_test_kit_is_imported_as_the_table_says():
+    (line,) = next(new for (old,), new in HANDLERS if "PolicyKit" in old)
+    namespace: dict[str, object] = {}
+    exec(line, namespace)
+    assert namespace["PolicyKit"] is PolicyKit
 
 
 def test_periodic_job_keeps_its_schedule(tmp_path):
@@ -65,6 +75,9 @@ def test_periodic_job_keeps_its_schedule(tmp_path):
         "import proxy.routing.policy.reply",
         "from proxy.api.request import Request",
         "from proxy.registrar.lookup import target_for",
+        "from proxy.sip.uri import parse_uri",
+        "from proxy.sip.header_ids import FROM",
+        "from proxy.sip.headers import parse_contacts",
         "from workers.policy_kit import PolicyKit",
     ],
 )
@@ -80,6 +93,76 @@ def test_handler_imported_by_name_is_rejected(tmp_path):
     (tmp_path / "porting_handler.py").write_text("async def on_request(request): pass\n")
     with pytest.raises(ConfigError, match=rf"porting_handler.py:1: .*{ADVICE}"):
         load_policy(write_policy(tmp_path, "from porting_handler import on_request\n"))
+
+
+RULES = """
+import hashlib
+BLOCKED, PRICES, LAST = {b"0900123"}, {b"0900123": 1}, b""
+def normalise(text):
+    text = text.strip()
+    return "0" + text[3:] if text.startswith("+49") else text
+def remember(text):
+    global LAST
+    LAST = text
+def check(number):
+    return CONDITION
+"""
+
+
+def lint_with_rules(directory: Path, condition: str, statements: str) -> list[str]:
+    """Lint a handler with `statements`, beside a module whose function `check(number)` returns `condition`."""
+    (directory / "rules.py").write_text(RULES.replace("CONDITION", condition))
+    path = write_policy(directory, f"import rules\nfrom rules import *\n{invite_handler(statements)}")
+    return lint_script(compile_script(path), load_policy(path), path)
+
+
+BYTES_MATCHES = [
+    "number in BLOCKED",
+    "number[:7] not in BLOCKED",
+    "PRICES.get(number)",
+    "PRICES[number]",
+    "number in PRICES.keys()",
+    "{b'1': 1}.get(number)",
+    "number.startswith((b'0900', b'0137'))",
+    "number == b'110'",
+    "any(number == each for each in BLOCKED)",
+]
+
+
+@pytest.mark.parametrize("condition", BYTES_MATCHES)
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "number = request.uri.user\nCONDITION",
+        "check(request.uri.user)",
+        "rules.check(number=normalise(request.uri.user))",
+        "number, _, _ = request.headers['X-A'].partition('@')\nnumber += '0'\ncheck(number), check('1')",
+    ],
+)
+def test_bytes_that_are_matched_against_text_are_reported(tmp_path, condition, statements):
+    (error,) = lint_with_rules(tmp_path, condition, statements.replace("CONDITION", condition))
+    assert " is str" in error
+
+
+def test_bytes_of_a_local_module_are_reported(tmp_path):
+    (error,) = lint_with_rules(tmp_path, "True", "request.uri.user in rules.BLOCKED")
+    assert "`request.uri.user` is str and never matches the bytes of `rules.BLOCKED`" in error
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        "check(request.body)",
+        "check(request.uri.user.encode())",
+        "check(request.uri.user), check(request.body)",
+        "check(hashlib.sha256(request.body).digest())",
+        "number = request.uri.user\nnumber = bytes(number, 'ascii')\ncheck(number)",
+        "parts = [request.uri.user]\nparts.append(request.body)\ncheck(parts[1])",
+        "str(request.uri) == rules.LAST or remember(request.call_id)",
+    ],
+)
+def test_bytes_that_may_match_are_accepted(tmp_path, statements):
+    assert lint_with_rules(tmp_path, " or ".join(BYTES_MATCHES), statements) == []
 
 
 def test_decorators_may_be_imported_by_name(tmp_path):

@@ -597,7 +597,7 @@ BELOW = """\
 import asyncio, sqlite3, subprocess, time, urllib.request
 from asyncio import sleep
 VOICEMAIL, CLOSED, BARRED = b"100", (b"1", b"2"), frozenset([b"9"])
-MIXED, BLOCKED = ("1", b"1"), [b"100"]  # which may become others
+MIXED, BLOCKED = ("1", b"1"), [100]  # which may become others
 async def route(request):
     number = request.uri.user
     changing = request.uri.user
