@@ -32,7 +32,6 @@ from workers.supervisor.systemd import SystemdNotifier, take_systemd_fds
 from workers.supervisor.task_launcher import TaskManagerLauncher
 from workers.supervisor.upgrade import report_dry_run_refusal, report_dry_run_success
 from workers.supervisor.upgrade_environment import UPGRADE_DRY_RUN_ENV_VAR, UPGRADE_STATE_FD_ENV_VAR
-from workers.supervisor.upgrade_refusal import store_refusal
 from workers.supervisor.upgrade_restore import (
     adopt_inherited_children,
     adopt_inherited_resources,
@@ -42,6 +41,7 @@ from workers.supervisor.upgrade_state import UpgradeState
 from workers.system import priority
 from workers.system.pure_python import PURE_PYTHON_ENV_VAR, is_compiled
 from workers.system.version import INSTALLATION_DIRECTORY, VERSION
+from workers.tables.upgrade_refusal import store_refusal
 
 
 def run(file: Path) -> int:

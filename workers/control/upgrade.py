@@ -11,8 +11,8 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from workers.control.client import ServerNotResponding, ServerNotRunning, send_command
-from workers.supervisor.upgrade_refusal import pop_refusal
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
+from workers.tables.upgrade_refusal import pop_refusal
 
 _UPGRADE_TIMEOUT_S: Final = 300.0  # the trial run alone may take 120 s
 _POLL_INTERVAL_S: Final = 0.2

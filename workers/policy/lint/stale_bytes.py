@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterable, Iterator
-from enum import Enum, auto
+from enum import Enum
 from itertools import pairwise
 from typing import Final
 
@@ -23,11 +23,11 @@ _TYPE_PRESERVING_METHODS: Final = {*dir(str), "keys"} - {"encode"}
 
 
 class _Origin(Enum):
-    TEXT = auto()  # from the policy API, `str()` or an f-string
-    TEXT_CONSTANT = auto()
-    BYTES = auto()  # constant bytes, or a collection of them
-    BYTES_KEYS = auto()  # a constant mapping whose keys are bytes
-    UNKNOWN = auto()
+    TEXT = "text"  # from the policy API, `str()` or an f-string
+    TEXT_CONSTANT = "text_constant"
+    BYTES = "bytes"  # constant bytes, or a collection of them
+    BYTES_KEYS = "bytes_keys"  # a constant mapping whose keys are bytes
+    UNKNOWN = "unknown"
 
 
 def _list_matched_operands(node: ast.AST) -> list[tuple[ast.expr, ast.expr]]:
