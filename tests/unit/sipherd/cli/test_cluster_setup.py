@@ -62,11 +62,20 @@ def test_failed_init_changes_nothing(first, tmp_path, text, nodes, error):
     assert read_files(first.parent) == before
 
 
-@pytest.mark.parametrize(("files", "error"), [(None, "not the output"), ({"../x": ""}, "outside"), ({}, "which peer")])
-def test_join_rejects_unusable_input(first, tmp_path, files, error):
-    data = json.dumps({"config": "", "runtime_dir": "var", "peer_hosts": {}, "files": files})
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ('"versions"', '"other"', "not the output"),
+        ('"cluster.key"', '"../x"', "outside"),
+        ('"peer_hosts":{', '"peer_hosts":{},"other":{', "which peer"),
+    ],
+)
+def test_join_rejects_unusable_input(first, tmp_path, old, new, error):
+    init_cluster(first, NODES, "127.0.0.100", tmp_path / "vrrp-a")
+    data = json.dumps(json.loads(export_config(first)[0]), separators=(",", ":"))
+    assert old in data
     with pytest.raises(SipherdError, match=error):
-        join_cluster(first, data.encode(), None, tmp_path / "vrrp")
+        join_cluster(tmp_path / "b/sipherd.toml", data.replace(old, new).encode(), None, tmp_path / "vrrp-b")
 
 
 def test_witness_is_written_for_both_nodes(first, tmp_path):
