@@ -70,7 +70,7 @@ class CallDetailRecord(TypedDict):
     """The dialog variables that `[dialog] cdr_variables` names."""
     dialled: NotRequired[str]
     """The number as the policy routed it, before a gateway's `strip`, `prefix` or `user`; after a forward, its target.
-    Like `caller_id`, it is present if the call was answered or sent to a gateway, and [if it is
+    Like `caller_id`, it is present if the call was sent to a phone or a gateway, and [if it is
     known](#numbers-for-an-invoice)."""
     caller_id: NotRequired[str]
     """The caller's number as it was sent on: that in P-Asserted-Identity, else that in From."""

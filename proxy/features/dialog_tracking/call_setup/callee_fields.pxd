@@ -17,8 +17,8 @@ cpdef set_callee_cdr_fields(
     Address callee_address,
     int flags,
 )
-@cython.locals(numbers=bytes, stored=bytes, tried=list)
-cpdef set_invoice_numbers(Dialog dialog, ForwardingState forwarding_state, Target target, bint is_current)
+@cython.locals(numbers=bytes, stored=bytes)
+cpdef set_invoice_numbers(Dialog dialog, ForwardingState forwarding_state, bint is_current)
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _to_uri_matches_aor(ForwardingState forwarding_state, bytes aor) except -1
 @cython.locals(tried=list)

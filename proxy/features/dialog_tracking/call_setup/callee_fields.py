@@ -11,6 +11,7 @@ from proxy.dialog.encoding.optional_fields import (
     CALLED_USER_FIELD,
     INVOICE_NUMBERS_FIELD,
     REMOTE_PHONES_FIELD,
+    SETUP_STATE_FIELD,
 )
 from proxy.dialog.legs.remote_phones import encode_remote_phones
 from proxy.errors import BadMessage
@@ -58,10 +59,10 @@ def set_callee_cdr_fields(
         dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones([phone]))
 
 
-def set_invoice_numbers(dialog: Dialog, forwarding_state: ForwardingState, target: Target, is_current: bool) -> None:
+def set_invoice_numbers(dialog: Dialog, forwarding_state: ForwardingState, is_current: bool) -> None:
     """Set the numbers of the branch that has answered. If the request may have changed since, they are unknown."""
-    stored, tried = dialog.get_optional_field(INVOICE_NUMBERS_FIELD), forwarding_state.gateways_tried
-    if stored and is_current and tried is not None and len(tried) == 1 and tried[0][0] is target:
+    stored = dialog.get_optional_field(INVOICE_NUMBERS_FIELD)
+    if stored and is_current and dialog.get_optional_field(SETUP_STATE_FIELD):
         return  # they were stored when the branch was sent
     numbers = encode_invoice_numbers(forwarding_state) if is_current else EMPTY_BYTES
     if numbers != stored:

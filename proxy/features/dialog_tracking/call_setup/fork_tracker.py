@@ -183,7 +183,7 @@ class ForkTracker(ForkObserver):
         else:
             if forwarding is not None:
                 set_callee_cdr_fields(dialog, self.trusted_addresses, forwarding, branch.target, destination, cdr_flags)
-                set_invoice_numbers(dialog, forwarding, branch.target, not branch.failure_status)
+                set_invoice_numbers(dialog, forwarding, not branch.failure_status)
                 if branch.is_gateway and branch.failure_status and (user := self.late_answers.find_forwarder(branch)):
                     dialog.queue_optional_field_for_next_write(FORWARDED_BY_FIELD, user)
             if self.stores_sdp:

@@ -17,6 +17,7 @@ from proxy.dialog.encoding.optional_fields import (
     CALLED_NUMBER_FIELD,
     FORWARDED_BY_FIELD,
     GATEWAYS_TRIED_FIELD,
+    INVOICE_NUMBERS_FIELD,
     REJECTION_PHRASE_FIELD,
 )
 from proxy.dialog.legs.nat import nat_address_for_contact
@@ -82,6 +83,8 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         flags = _store_branch_cdr_fields(call_tracker, dialog, stored, source)
     elif status >= 200 and load_pending_invite_state(dialog) is not None:
         flags = _store_inferred_cdr_fields(call_tracker, dialog, response, source)
+        if not dialog.gateways_tried:  # the other node has gone on from a phone, perhaps to another number
+            dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, EMPTY_BYTES)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
         dialog.queue_optional_field_for_next_write(REJECTION_PHRASE_FIELD, response.reason[:MAX_CDR_FIELD_BYTES])
@@ -127,8 +130,7 @@ def _store_branch_cdr_fields(call_tracker: CallTracker, dialog: Dialog, branch: 
     set_callee_cdr_fields(
         dialog, call_tracker.worker.features[GatewayAndTrustedAddresses], forwarding, branch.target, source, flags
     )
-    if branch.target.aor:  # what is stored is that of an earlier attempt at a gateway
-        set_invoice_numbers(dialog, forwarding, branch.target, False)
+    set_invoice_numbers(dialog, forwarding, not branch.failure_status)
     return flags if branch.target.aor else flags | LEG_FLAG_CALLEE_IS_EXTERNAL
 
 

@@ -110,8 +110,8 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
     Nothing is written if they are unchanged. `worker_pid` is this worker's PID, which is stored as
     the call's owner.
 
-    The CDR fields of the gateway that was tried last are stored too. Another node may see only the
-    ACK of the call, and the ACK does not identify the gateway.
+    The numbers of the last attempt and the CDR fields of its gateway are stored too, because another
+    node may see only the ACK of the call.
     """
     request: ServerRequest | None = fork.owner  # type: ignore[assignment]
     # a replay has only some of the branches
@@ -123,10 +123,10 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
     if fork.forwarding.gateways_tried is not None and dialog.staged_optional_fields is None:
         last_branch = fork.branches[-1]
         dialog.staged_optional_fields = gateway_cdr_fields(fork.forwarding, last_branch.target)
-        dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, encode_invoice_numbers(fork.forwarding))
         if last_branch.target is not fork.forwarding.gateways_tried[-1][0]:
             # the number is unknown until a 2xx shows which branch has answered
             dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
+    dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, encode_invoice_numbers(fork.forwarding))
     for branch in fork.branches:
         if branch.target.remote_binding is not None:
             _store_remote_phones(dialog, fork)

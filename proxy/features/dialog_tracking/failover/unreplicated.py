@@ -18,7 +18,7 @@ from proxy.core.reject_reasons import gateway_cdr_fields
 from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.dialog import infer_answer
-from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
+from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD, INVOICE_NUMBERS_FIELD
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.replication.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
@@ -233,6 +233,9 @@ def _store_route_of_answered_leg(worker: WorkerContext, dialog: Dialog) -> None:
     callee = dialog.recipient() if dialog.from_caller else dialog.sender()
     branches = [(each, each.destination) for each in (state.branches if state else ()) if each.destination is not None]
     own = [branch for branch, address in branches if address.hostport_with_uri_params == callee.address]
+    is_current = not own[-1].failure_status if own else bool(dialog.gateways_tried)
+    if state is not None and not is_current:  # the stored numbers are those of another attempt
+        dialog.update(type(dialog).put, INVOICE_NUMBERS_FIELD, b"")
     if not own or len(own) == len(branches) or not dialog.gateways_tried:
         return
     forwarding, branch = restore_forwarding_state(worker, dialog), own[-1]

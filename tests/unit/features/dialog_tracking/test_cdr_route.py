@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
+from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.inactive_records import scan_inactive_records
 from proxy.dialog.replication.deferred_messages import is_deferred_message_record
 from proxy.dialog.states import DialogEvent, EndReason
@@ -33,6 +36,25 @@ def test_answer_that_only_the_peer_saw_has_the_route_of_its_own_branch(node: Nod
     else:
         node.answer(requests(callee_sends(node, invite, "BYE", 1), "BYE")[0], 200)
     assert (node.dialog.answered_ms > 0, read_route(node)) == (True, route)
+
+
+@pytest.mark.parametrize("proof", ["resumed", "stateless", "ACK"])
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_phone_that_answers_across_a_failover_has_the_numbers_of_its_own_attempt(node: Node, proof, has_failed) -> None:
+    invite = node.dial("bob")
+    (ringing,) = responses(node.answer(invite, 180))
+    if has_failed:
+        node.advance(20.5)  # the policy calls voicemail
+    node.crash(resumes=False)
+    set_peer_state(node.cluster, PEERS_RESYNC_PENDING)
+    if proof == "stateless":
+        node.takeover.call_tracker.failover.call_setup_takeover = None
+    if proof != "ACK":
+        (ringing,) = responses(node.answer(invite, 200) + node.advance(0.2))
+    node.follow_up(ringing, "ACK")
+    cdr = json.loads(format_cdr(node.dialog, ()))
+    assert node.dialog.answered_ms
+    assert (cdr.get("dialled"), cdr.get("caller_id")) == ((None, None) if has_failed else ("bob", "alice"))
 
 
 def test_request_in_the_early_dialog_of_a_failed_branch_leaves_the_route(node: Node) -> None:
