@@ -79,6 +79,11 @@ def rewrite_sdp(
         callback(_sdp_without_session(media, current_dialog or dialog, message, text) if text else b"")
         return
     session = load_media_session(current_dialog)
+    if len(session.sdp_by_tag) > 2 and _select_answering_callee(current_dialog, session, message):
+        caller = RelayLeg(message.from_tag, message.to_tag, receiver.address, None)
+        proceed = partial(_on_exchange_replayed, media, dialog, message, receiver, callback)
+        media.replay_exchange(current_dialog, session, caller, proceed)
+        return
     if not text:
         _on_message_without_sdp(media, current_dialog, session, message)
         callback(b"")
@@ -106,6 +111,27 @@ def rewrite_sdp(
             rewrite.send_after_failover(session)
         else:
             rewrite.send_sdp_to_relay(session)
+
+
+def _select_answering_callee(dialog: Dialog, session: MediaSession, message: Message) -> bool:
+    """Store the exchange of a callee that answers after several have made early offers. Return True if there is one.
+
+    The relay connects the caller to the callee of the latest offer, so it needs that exchange again.
+    """
+    if message.method != "INVITE" or not 200 <= message.status < 300 or dialog.answered_ms:
+        return False
+    return session.select_early_offer(message.to_tag, message.from_tag) and store_media_session(dialog, session)
+
+
+def _on_exchange_replayed(
+    media: MediaAnchor,
+    dialog: Dialog,
+    message: Message,
+    receiver: RelayLeg,
+    callback: SdpRewriteCallback,
+    _: NgResponse | None,
+) -> None:
+    rewrite_sdp(media, dialog, message, receiver, callback)
 
 
 def _has_hung_up(dialog: Dialog) -> bool:

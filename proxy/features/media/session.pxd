@@ -10,7 +10,7 @@ cdef BytesBuilder _encode_buffer
 
 @cython.final
 cdef class PartySdp:
-    cdef public bytes received_sdp, rewritten_sdp, dtls_role, nat_mapping
+    cdef public bytes received_sdp, rewritten_sdp, dtls_role, nat_mapping, prack_sdp, rewritten_prack_sdp
     cdef public bint is_known_to_relay
 
 @cython.final

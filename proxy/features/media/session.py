@@ -74,6 +74,9 @@ class PartySdp:
         self.rewritten_sdp = rewritten_sdp
         self.dtls_role = b""  # the party's negotiated role, as an `a=setup` attribute
         self.nat_mapping = b""  # what an earlier relay has learned; see nat_mapping.py
+        # the caller's answer to this callee's early offer, which may differ from that to another callee
+        self.prack_sdp = b""
+        self.rewritten_prack_sdp = b""
         self.is_known_to_relay = False  # the current relay session has had an SDP with this party's tag
 
 
@@ -135,6 +138,8 @@ class MediaSession:
             _append_bytes_pair_if_set(pairs, b"sent", party_sdp.rewritten_sdp)
             _append_bytes_pair_if_set(pairs, b"setup", party_sdp.dtls_role)
             _append_bytes_pair_if_set(pairs, b"nat", party_sdp.nat_mapping)
+            _append_bytes_pair_if_set(pairs, b"prack", party_sdp.prack_sdp)
+            _append_bytes_pair_if_set(pairs, b"prack_sent", party_sdp.rewritten_prack_sdp)
             if party_sdp.received_sdp and not party_sdp.is_known_to_relay:
                 add_pair(pairs, b"unknown", b"1")
         if not pairs.length:
@@ -312,9 +317,12 @@ class MediaSession:
     def carries_sdp_answer(self, message: Message) -> bool:
         """Return True if a message's SDP is the answer to the other party's offer."""
         sender_tag, receiver_tag = sender_receiver_tags(message)
+        is_prack = message.is_request and message.method == "PRACK"
         if self.offerer_tag != receiver_tag or not receiver_tag:
-            return False
-        if message.method == "PRACK" and message.is_request:
+            # Another callee of an INVITE without SDP may have made an offer meanwhile.
+            is_forked = is_prack and not self.branches and self.offerer_tag not in (b"", sender_tag)
+            return is_forked and receiver_tag in self.sdp_by_tag
+        if is_prack:
             return self.answerer_tag in (b"", sender_tag)
         return not message.is_request or message.method == "ACK"
 
@@ -323,11 +331,11 @@ class MediaSession:
 
         The result is empty if `sdp` is new or is not an answer.
         """
-        sender_tag, _ = sender_receiver_tags(message)
+        sender_tag, receiver_tag = sender_receiver_tags(message)
         party_sdp = self.sdp_by_tag.get(sender_tag)
         if party_sdp is None or self.answerer_tag != sender_tag or party_sdp.received_sdp != sdp:
             return b""
-        return party_sdp.rewritten_sdp if self.carries_sdp_answer(message) else b""
+        return party_sdp.rewritten_sdp if self.offerer_tag == receiver_tag and self.carries_sdp_answer(message) else b""
 
     def cached_sdp_offer(self, message: Message, sdp: bytes) -> bytes:
         """Return the relay's rewritten SDP if a response repeats the unanswered offer; else empty."""
@@ -343,8 +351,11 @@ class MediaSession:
         party_sdp = self.sdp_by_tag.get(sender_tag) or PartySdp()
         if self.carries_sdp_answer(message):
             self._store_dtls_roles(party_sdp, received_sdp, receiver_tag, rewritten_sdp)
-            self.answerer_tag = sender_tag
+            self.offerer_tag, self.answerer_tag = receiver_tag, sender_tag
             self.rollback_sdp = b""
+            if message.is_request and message.method == "PRACK" and receiver_tag in self.sdp_by_tag:
+                self.sdp_by_tag[receiver_tag].prack_sdp = received_sdp
+                self.sdp_by_tag[receiver_tag].rewritten_prack_sdp = rewritten_sdp
             if message.status >= 200:  # drop the other early dialogs
                 for tag in list(self.sdp_by_tag):
                     if tag not in (sender_tag, receiver_tag, _REPLACED_PARTY_KEY):
@@ -364,6 +375,18 @@ class MediaSession:
             party_sdp.received_sdp, party_sdp.rewritten_sdp = received_sdp, rewritten_sdp
             party_sdp.is_known_to_relay = True
             self.sdp_by_tag[sender_tag] = party_sdp
+
+    def select_early_offer(self, callee_tag: bytes, caller_tag: bytes) -> bool:
+        """Keep only the offer of this callee and the answer in its PRACK. Return False if there is no such answer."""
+        callee, caller = self.sdp_by_tag.get(callee_tag), self.sdp_by_tag.get(caller_tag)
+        if callee is None or caller is None or not callee.prack_sdp:
+            return False
+        caller.received_sdp, caller.rewritten_sdp = callee.prack_sdp, callee.rewritten_prack_sdp
+        callee.prack_sdp = callee.rewritten_prack_sdp = self.rollback_sdp = b""
+        self.sdp_by_tag = {callee_tag: callee, caller_tag: caller}
+        self.offerer_tag, self.answerer_tag = callee_tag, caller_tag
+        self._store_dtls_roles(caller, caller.received_sdp, callee_tag, caller.rewritten_sdp)
+        return True
 
     def _store_dtls_roles(self, answerer: PartySdp, answer: bytes, offerer_tag: bytes, rewritten_answer: bytes) -> None:
         if b"a=setup:" in answer:
@@ -405,6 +428,10 @@ def _read_session(text: bytes) -> MediaSession:
             session.branches = value
         elif slice_equals(p, start, end, b"engine"):
             session.relay_name = value.decode("utf-8", "replace")
+        elif slice_equals(p, start, end, b"prack"):
+            party_sdp.prack_sdp = value
+        elif slice_equals(p, start, end, b"prack_sent"):
+            party_sdp.rewritten_prack_sdp = value
         elif slice_equals(p, start, end, b"nat"):
             party_sdp.nat_mapping = value
         elif slice_equals(p, start, end, b"unknown"):

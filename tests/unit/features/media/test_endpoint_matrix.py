@@ -14,6 +14,7 @@ from zlib import crc32
 import pytest
 
 from loadtests.nodes.rtpengine import Rtpengine
+from proxy.sip.sdp import extract_sdp
 from tests.support.media.endpoint import PROTOCOLS, Session
 from tests.support.media.offer_answer import streams_of
 from tests.support.media.office import MOVE_REASONS, Office
@@ -357,3 +358,38 @@ def test_relay_stays_a_full_ice_agent_for_a_lite_party(tmp_path, relay):
     alice.session_lines = "a=ice-lite\r\n"
     alice.dial("bob"), bob.call.hold()
     assert "ice-lite" not in alice.call.remote + bob.call.remote
+
+
+@pytest.mark.parametrize(
+    ("caller", "callee"), [*zip(PROFILES, PROFILES, strict=True), ("srtp", "rtp"), ("rtp", "srtp")]
+)
+@pytest.mark.parametrize("steps", ["0a1b", "01ab", "01ba"])
+@pytest.mark.parametrize("answering", [0, 1])
+def test_fork_with_offers_in_reliable_responses(tmp_path, relay, caller, callee, steps, answering):
+    """A digit is a callee's offer in a 183, and a letter the answer to it in a PRACK."""
+    office = Office(tmp_path, relay)
+    callees = [office.phone("bob", callee) for _ in range(2)]
+    for phone in callees:
+        phone.call_status = 180
+    alice = office.phone("alice", caller)
+    call, early = alice.dial("bob", has_offer=False), {}
+    for step in steps:
+        index = "01ab".index(step) % 2
+        other = callees[index].call
+        if step.isdigit():
+            other.respond(183)
+            early[index] = call.sip.received[-1]
+            continue
+        call.port, call.dtls_role = 4100 + 10 * index, ""
+        call.sip.enter_dialog(early[index], caller=True)
+        call.request("PRACK", call.answer(extract_sdp(early[index]).decode()))
+        early[index] = call.port, call.local, call.remote
+        other.on_answer(extract_sdp(other.sip.last("PRACK")).decode())
+    call.port, call.local, call.remote = early[answering]
+    alice.receive = call.sip.received.append  # it would answer the 200's offer in its ACK
+    other = callees[answering].call
+    other.endpoint.send(other.sip.reply(200, "INVITE"))
+    office.assert_connected(call, other)
+    call.sip.enter_dialog(call.sip.received[-1], caller=True)
+    call.hang_up()
+    office.wait(3)
