@@ -346,6 +346,8 @@ class UdpWorker:
         loop.cluster_wait = recovery.create_cluster_wait()
         recovery.resume_orphaned_requests()
         loop.timeout_check_callbacks.append(recovery.tick)
+        if self.worker_context.open_connection_tables is not None:
+            loop.once_per_second_tasks.append(recovery.watch_streams_processes)
         scheduling = CpuSchedulerTuner(loop.counters, tune_process_for_throughput)
         loop.run_iteration()
         while True:

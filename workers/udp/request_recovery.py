@@ -13,6 +13,7 @@ from proxy.dialog.encoding.layout import FLAG_HAS_BRIDGE_STATE, FLAG_RECORDED
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.failover.lost_connection import poll_lost_branches
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover, resume_stored_request
 from proxy.features.dialog_tracking.failover.takeover_scan import RowHandler, TakeoverScan
 from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
@@ -27,6 +28,7 @@ from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.system.kernel_routes import is_local_by_route
+from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 from workers.udp.cluster_wait import ClusterWait
 from workers.udp.lease_fence import LeaseFence
 from workers.udp.repeated_invites import watch_repeated_invites
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
 EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
+_STREAMS_START_S: Final = 10  # until a streams process has started, its table lists its predecessor's connections
 _MAX_CLUSTER_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
@@ -56,6 +59,8 @@ class RequestRecoveryAfterCrash:
         self.cluster_state = process_context.tables.cluster_state
         self.sharing_tag = process_context.config.location.sharing_tag.encode()
         self.last_expiry_sweep_at = 0.0
+        self._streams_pid_by_row: dict[int, int] = {}
+        self._streams_restarted_at_s = 0
         # the running workers of older generations, and whether each had unfinished requests when it was last seen
         self._is_busy_by_predecessor = dict.fromkeys(process_context.listener_ids_by_draining_worker, True)
         self.cluster_sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
@@ -114,6 +119,17 @@ class RequestRecoveryAfterCrash:
             self.last_expiry_sweep_at = self.proxy_core.worker.now
             if self.request_store.shared_request_table.count:
                 self.request_store.delete_expired_requests(self._expiry_cutoffs())
+
+    def watch_streams_processes(self) -> None:
+        """Poll the ringing calls whose connections a crashed streams process has lost. Call this every second."""
+        table, worker = self.process_context.tables.process_table, self.proxy_core.worker
+        for row, pid in table.pids().items():
+            if table.read_role(row).startswith(STREAMS_PROCESS_ROLE_NAME):
+                if self._streams_pid_by_row.get(row, pid) != pid:
+                    self._streams_restarted_at_s = table.read_row(row).started_at
+                self._streams_pid_by_row[row] = pid
+        if worker.wall <= self._streams_restarted_at_s + _STREAMS_START_S:
+            poll_lost_branches(worker, self._streams_restarted_at_s)
 
     def resume_orphaned_requests(self) -> None:
         """Route again the requests that a crashed worker or failed node has left behind.

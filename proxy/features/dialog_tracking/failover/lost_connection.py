@@ -43,6 +43,19 @@ def has_lost_connection(worker: WorkerContext, branch: Branch, is_from_peer: boo
     return not connections.was_open(address, branch.sent_at_ms // 1_000 + 1)  # the INVITE itself may have opened it
 
 
+def poll_lost_branches(worker: WorkerContext, restarted_at_s: int) -> None:
+    """Poll each branch that was ringing when a streams process was restarted, if its connection is gone."""
+    for client in worker.transaction_layer.client_transactions.list_by_method("INVITE"):
+        branch = client.transaction_user
+        if not isinstance(branch, Branch) or client.state != TransactionState.PROCEEDING:
+            continue
+        fork = branch.fork
+        if not isinstance(fork, Fork) or fork.is_in_dialog or fork.final_status or fork.forwarding.dialog is None:
+            continue
+        if branch.sent_at_ms // 1_000 <= restarted_at_s and has_lost_connection(worker, branch, False):
+            InvitePoller(fork, branch, fork.forwarding.dialog, True).start(worker.now, None)
+
+
 class _OutboundConnections:
     """A snapshot of the connections that this node has opened. A takeover restores many calls, and needs one scan."""
 

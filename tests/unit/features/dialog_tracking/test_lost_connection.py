@@ -11,6 +11,7 @@ from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITTEN
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.view import DialogView
+from proxy.features.dialog_tracking.failover.lost_connection import poll_lost_branches
 from proxy.features.dialog_tracking.failover.replay import InviteRecoveryAfterTakeover
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
@@ -151,4 +152,20 @@ def test_call_that_the_peer_has_seen_answered_is_left_alone(node):
 def test_silent_gateway_keeps_ringing_if_its_responses_can_arrive(node, transport, loss):
     invite = ring_over_tcp(node, {}) if transport == "tcp" else node.ring("+4930")
     assert summary(replace_worker(node, loss) + node.advance(20)) == [INVITE]
+    assert summary(node.answer(invite, 200)) == ["200"]
+
+
+@pytest.mark.parametrize("has_connection", [False, True])
+def test_crash_of_a_streams_process_starts_polling_only_on_its_own_connections(node, has_connection):
+    invite, worker = ring_over_tcp(node, {}), node.world.worker
+    node.ring("bob")
+    table = without_descriptor(FlowTable.create(0, 7))
+    table.reset()
+    worker.open_connection_tables = FlowTables([table])
+    if has_connection:
+        gateway = parse_address(NORTH.encode(), 5060).sockaddr
+        table.add_connection(0, FIRST_STREAM_LISTENER_ID, TCP, True, worker.wall, gateway)
+    for _ in range(2):  # a second check adds no poller
+        poll_lost_branches(worker, worker.wall)
+    assert summary(node.advance(2.1)) == ([] if has_connection else [INVITE] * 2)
     assert summary(node.answer(invite, 200)) == ["200"]
