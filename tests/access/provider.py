@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from loadtests.machine.certificates import generate_certificate
+from proxy.core.default_checks import DefaultChecks
 from proxy.dialog.view import DialogView
 from proxy.features.b2bua.other_sites import OPERATIONS
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
@@ -157,14 +158,15 @@ class Provider:
         return phone
 
     def _register(self, *phones: Agent) -> None:
-        """Register phones, also if the policy has no registrar."""
+        """Register phones, also if the policy has no registrar, or other credentials."""
         nodes = [kit for host, kit in self.kits.items() if host != EDGE]
-        policies = [kit.world.core.policy for kit in nodes]
+        originals = [(kit.world.core.policy, kit.world.worker.features.get(DefaultChecks)) for kit in nodes]
         for kit in nodes:
             use_policy(kit.world, _save_registration)
+            kit.world.worker.features[DefaultChecks] = None
         assert [phone.register() for phone in phones] == [200] * len(phones)
-        for kit, policy in zip(nodes, policies, strict=True):
-            kit.world.core.policy = policy
+        for kit, original in zip(nodes, originals, strict=True):
+            kit.world.core.policy, kit.world.worker.features[DefaultChecks] = original
 
     def trust_edge_proxy(self) -> None:
         """List the edge proxy in the `address` table."""

@@ -90,10 +90,10 @@ def test_edit_makes_the_modules_stale_until_the_next_build(tmp_path, monkeypatch
 @pytest.mark.parametrize("shebang", ["#!{python}", "#!/bin/sh\n'''exec' {python} \"$0\" \"$@\"\n' '''"])
 @pytest.mark.parametrize("started_by", [[], [sys.executable]], ids=["directly", "by an upgrade"])
 def test_launcher_runs_with_the_python_of_its_installation(tmp_path, shebang, started_by):
-    python, launcher = tmp_path / "python", tmp_path / "sipherd"
+    python, launcher = tmp_path / "python", tmp_path / "launcher"
     python.symlink_to(sys.executable)
     text = (ROOT / "bin/sipherd").read_text().replace("#!python", shebang.format(python=python))
     cli = "import sys\ndef main(): print(sys.executable, *sys.argv[1:])"
-    write_files(tmp_path, {"sipherd": text, "workers/__init__.py": "", "sipherd/cli.py": cli})
+    write_files(tmp_path, {"launcher": text, "sipherd/__init__.py": "", "sipherd/cli.py": cli})
     launcher.chmod(0o755)
     assert subprocess.check_output([*started_by, launcher, "check"], text=True, timeout=60) == f"{python} check\n"

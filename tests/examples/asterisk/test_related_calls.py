@@ -8,7 +8,7 @@ from tests.examples.asterisk.set_ups import PBX1, PBX2, UNTRACKED, establish, ho
 
 HIDING = ["pass", "request.hide_topology(call_id=True)", "request.b2bua()"]
 CONTACT = "<sip:101-0x1@10.0.0.7:5062>"
-LISTED = [("[gateways.pool.members]", '[gateways.pool]\norder = "listed"\n[gateways.pool.members]')]
+LISTED = [("[gateways.pool]", '[gateways.pool]\norder = "listed"')]
 
 
 def call(kit, is_outbound, pbx=PBX1):

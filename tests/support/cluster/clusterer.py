@@ -19,7 +19,7 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.sections import Config
 
 WALL = 1_700_000_000_000
-SECOND_CLUSTER = {"id": 2, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
+SECOND_CLUSTER = {"id": 2, "seed": False, "contents": ["limits"], "peers": {2: "tcp://127.0.0.2", 3: "tcp://127.0.0.3"}}
 
 
 @pytest.fixture

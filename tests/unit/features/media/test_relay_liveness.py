@@ -122,5 +122,5 @@ def test_relay_that_flaps_must_be_silent_for_longer(tmp_path):
     ],
 )
 def test_peers_loopback_address_means_another_relay(address, cause):
-    call = SimpleNamespace(media_node=b"", node=1, store=SimpleNamespace(rules=SimpleNamespace(node_id=2)))
+    call = SimpleNamespace(get={}.get, node=1, store=SimpleNamespace(rules=SimpleNamespace(node_id=2)))
     assert cause_to_move(call, f"{address}:2223", {b"error-reason": b"Unknown call-id"}) == cause

@@ -288,7 +288,7 @@ def test_bridged_party_renegotiates_if_configured(context, renegotiates):
         *[b"b2b_trigger_scenario"] * 2,
         1,
     )
-    assert b'To: "Ben" <sip:a@example.com>' in follow_up.refer_request, "the identity that the party sees as its caller"
+    assert follow_up.transferee_name == b'"Ben" <sip:a@example.com>', "the identity that the party sees as its caller"
     assert follow_up.target_call_key != key, "each party has its own dialog"
 
 
