@@ -55,7 +55,7 @@ def _run_set_up(args: argparse.Namespace, parent: Path, set_up: SetUp) -> tuple[
             site = Deployment(set_up, args.chroot, directory, stack)
             for mode, scenario in _plan_steps(site, args):
                 step = f"{mode} {scenario.__name__}"
-                site.mode_file.write_text(mode)
+                site.pair.active_node.ctl("table_set", table="test", key="mode", value=mode)
                 scenario(site)
                 check_idle(site)
                 assert not any(node.count_tracebacks() or "policy failed" in node.log for node in site.pair.nodes)

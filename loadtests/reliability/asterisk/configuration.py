@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from pathlib import Path
 from typing import Final, NamedTuple
 
 from loadtests.nodes.servers import PROJECT_ROOT
@@ -46,8 +45,7 @@ _REPEAT_COMMENT: Final = "; Repeat for each extension.\n"
 _APPLY_MODE: Final = """
 
 def apply_mode(request):
-    with open({path!r}) as file:
-        mode = file.read()
+    mode = str(request.table("test").get("mode"))
     if "hidden" in mode:
         request.hide_topology(call_id=True)
     if "b2bua" in mode:
@@ -81,8 +79,8 @@ def read_files(role: str) -> dict[str, str]:
     return files
 
 
-def build_files(set_up: SetUp, mode_file: Path) -> dict[str, str]:
-    """Return the files of a set-up. For each call, its policy reads in `mode_file` whether to anchor and to hide."""
+def build_files(set_up: SetUp) -> dict[str, str]:
+    """Return the files of a set-up. For each call, its policy reads in a table whether to anchor and to hide."""
     files = read_files(set_up.role)
     for name in files:
         for old, new in VARIANTS[set_up.variant].items():
@@ -91,7 +89,8 @@ def build_files(set_up: SetUp, mode_file: Path) -> dict[str, str]:
         files[name] = once + "".join(repeated.replace(EXTENSIONS[0], each) for each in EXTENSIONS)
     assert files["routing.py"].count("request.anchor_media()") == 1
     files["routing.py"] = files["routing.py"].replace("request.anchor_media()", "apply_mode(request)")
-    files["routing.py"] += _APPLY_MODE.format(path=str(mode_file))
+    files["routing.py"] += _APPLY_MODE
+    files["sipherd.toml"] += "[tables.test]\n"
     if set_up.role == "customer":
         files["pjsip.conf"] = _with_trunk_transport(files["pjsip.conf"], set_up.transport) + _local_phone(EXTENSIONS[0])
         files["extensions.conf"] += f"exten => 666,1,Set(CALLERID(num)={LANDLINE})\n same => n,Goto({MOBILE},2)\n"

@@ -59,7 +59,7 @@ class _Pair(ActiveStandbyPair):
         text = self.files["sipherd.toml"].replace("[node]", f"[node]\n{identity}")
         text = text.replace("[dialog]", '[dialog]\nsharing_tag = "vip"')
         return text.replace("/var/lib/sipherd", str(node.runtime_dir)) + (
-            f'[workers]\nudp = 2\n[cluster]\nbind = "tcp://{NODE_IPS[own]}:5555"\ninsecure = true\nseed = true\n'
+            f'[workers]\nudp = 2\n[cluster]\nbind = "tcp://{NODE_IPS[own]}:5555"\ninsecure = true\n'
             f'peers.{peer} = "tcp://{NODE_IPS[peer]}:5555"\ntags.vip.address = "{VIRTUAL_IP}"\nprovisioned = false\n'
         )
 
@@ -81,7 +81,6 @@ class Deployment:
 
     def __init__(self, set_up: SetUp, chroot: Path, directory: Path, stack: ExitStack) -> None:
         self.set_up, self.directory, self._chroot, self._stack = set_up, directory, chroot, stack
-        self.mode_file = directory / "mode"
         self.asterisks: list[Asterisk] = []
         self.phones: list[Baresip] = []
         self.network = stack.enter_context(NamespaceNetwork(_OFFICE))
@@ -114,7 +113,7 @@ class Deployment:
         subprocess.run(nft, input=_NAT_RULES, text=True, check=True)
 
     def _start_servers(self) -> None:
-        files = self.pair.files = configuration.build_files(self.set_up, self.mode_file)
+        files = self.pair.files = configuration.build_files(self.set_up)
         settings = files["sipherd.toml"].replace(f"{_SERVICES_IP}:2223", self.relay.address)
         files["sipherd.toml"] = re.sub("http://.*/push", self.push_service.url, settings)
         if self.set_up.role == "customer":
