@@ -150,8 +150,8 @@ class RoutingScript:
 
     @property
     def uses_user_directory(self) -> bool:
-        """True if the script declares user settings, or may call `find_user`."""
-        return self._references_any_api_method("find_user") or self.settings_schema is not None
+        """True if the script declares user settings, or may look users up."""
+        return self._references_any_api_method("find_user", "find_public_number") or self.settings_schema is not None
 
     def _references_any_api_method(self, *methods: str) -> bool:
         return not self.referenced_identifiers.isdisjoint(methods)

@@ -24,4 +24,6 @@ cdef class Account:
 
 @cython.locals(entry=DirectoryEntry)
 cpdef User get_with_settings(WorkerContext worker, InternalUser user)
+@cython.locals(account=Account)
+cpdef User without_settings(WorkerContext worker, InternalUser user)
 cdef UserDirectory _require_directory(WorkerContext worker)

@@ -19,6 +19,7 @@ from proxy.core.user import User as InternalUser
 from proxy.features.access.actor import find_tenant
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import DirectoryEntry, DirectoryUnavailable, UserDirectory
+from proxy.features.auth.directory_records import is_public_number
 from proxy.features.auth.user_settings import SettingProblem, SettingsSchema, SettingValues
 from proxy.limits.counters import INVALID_USER_SETTINGS, USER_SETTINGS_CHANGES
 from proxy.registrar.domains import normalize_domain
@@ -53,7 +54,7 @@ class SettingsReader:
 
 
 class Account:
-    """The stored data behind one `sipherd.User`. `entry` is None if the database could not be read."""
+    """The stored data behind one `sipherd.User`. `entry` is None if the settings have not been read."""
 
     def __init__(self, worker: WorkerContext, entry: DirectoryEntry | None) -> None:
         self._worker = worker
@@ -82,12 +83,14 @@ class Account:
         self._settings = None
         self._worker.counters.add(USER_SETTINGS_CHANGES, 1)
 
-    async def find_public_number(self) -> str:
+    async def find_public_number(self, user: InternalUser) -> str:
         """Return the user's public number, or "". An emergency call goes on without it if the database is down."""
-        runner = self._worker.running_policy
+        runner, directory = self._worker.running_policy, self._worker.features.get(UserDirectory)
+        name = decode_text(user.name)
+        if directory is None:  # without an SQL database, there are no aliases
+            return name if is_public_number(name) else ""
         try:
-            entry = self._require_entry()
-            return await _require_directory(self._worker).find_public_number(entry.name, entry.domain)
+            return await directory.find_public_number(name, decode_text(user.domain))
         except DirectoryUnavailable:
             if isinstance(runner, ProxyRequest) and runner.is_emergency:
                 return ""
@@ -133,7 +136,7 @@ async def with_settings(request: ProxyRequest, authentication: Awaitable[Interna
     """
     user = await authentication
     if user is None or SettingsReader not in request.worker.features:
-        return to_public_user(user)
+        return without_settings(request.worker, user)
     default = DirectoryEntry(decode_text(user.name), decode_text(user.domain), "")
     entry: DirectoryEntry | None
     try:
@@ -147,9 +150,16 @@ async def with_settings(request: ProxyRequest, authentication: Awaitable[Interna
 def get_with_settings(worker: WorkerContext, user: InternalUser) -> User | None:
     """Return what `with_settings` would for an authenticated user, or None if that needs a query."""
     if worker.features.get(SettingsReader) is None:
-        return to_public_user(user)
+        return without_settings(worker, user)
     entry = _require_directory(worker).get_user(decode_text(user.name), decode_text(user.domain))
     return None if entry is None else with_account(to_public_user(user), Account(worker, entry))
+
+
+def without_settings(worker: WorkerContext, user: InternalUser | None) -> User | None:
+    """Return a `sipherd.User` whose settings have not been read, or None if `user` is None."""
+    account = Account.__new__(Account)  # faster than calling the class, and each REGISTER needs one
+    account._worker, account._entry, account._settings = worker, None, None
+    return with_account(to_public_user(user), account)
 
 
 def _require_directory(worker: WorkerContext) -> UserDirectory:

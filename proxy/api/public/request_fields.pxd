@@ -10,7 +10,6 @@ from proxy.api.public.values cimport (
     to_public_address,
     to_public_gateway,
     to_public_uri,
-    to_public_user,
 )
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.targets cimport target_for_request_uri

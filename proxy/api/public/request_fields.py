@@ -7,6 +7,7 @@ from typing import Any
 
 import cython
 
+from proxy.api.public.accounts import get_with_settings, without_settings
 from proxy.api.public.headers import Headers, create_headers_view
 from proxy.api.public.message_snapshot import Snapshot, build_message_snapshot, snapshot_from_message
 from proxy.api.public.sdp import Sdp
@@ -23,7 +24,6 @@ from proxy.api.public.values import (
     to_public_address,
     to_public_gateway,
     to_public_uri,
-    to_public_user,
 )
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body
@@ -249,7 +249,8 @@ class RequestFields(Server):
 
         It is None for any other call, and if the transferor is a gateway or no local user. `is_transfer` covers those.
         """
-        return to_public_user(self._request.forwarded_by)
+        worker, user = self._request.worker, self._request.forwarded_by
+        return None if user is None else get_with_settings(worker, user) or without_settings(worker, user)
 
     # -- the destination --------------------------------------------------------------------------
 

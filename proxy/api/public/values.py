@@ -265,12 +265,12 @@ class User:
             if user := await request.find_user("100"):
                 request.screen_caller_id(await user.find_public_number())
         """
-        awaitable: Awaitable[str] = self._require_account().find_public_number()
+        awaitable: Awaitable[str] = self._require_account().find_public_number(self._user)
         return awaitable
 
     def _require_account(self) -> Any:
         if self._account is None:
-            raise RuntimeError("settings need @sipherd.user_settings, and a user from authorize() or find_user()")
+            raise RuntimeError("users come from request.authorize() and request.find_user()")
         return self._account
 
     def __str__(self) -> str:
