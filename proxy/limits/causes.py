@@ -43,7 +43,8 @@ WRONG_PASSWORD: Final = _declare(
 UNKNOWN_USER: Final = _declare(
     b"unknown_user",
     "unknown user",
-    "Compare the phone's authentication name and domain with `sipherd user list`, or add the user.",
+    "Compare the phone's authentication name and domain with `sipherd user list`, or add the user. "
+    "A phone that names this server by its IP address is looked up in the first domain: give it its own.",
 )
 MISSING_HASH: Final = _declare(
     b"missing_hash",
@@ -276,7 +277,7 @@ WRONG_TRANSPORT: Final = _declare(
 SUSPENDED_USER: Final = _declare(
     b"suspended_user",
     "the user is suspended",
-    "Set `suspended` to false with the provisioning API, if that is intended.",
+    "If the user may call again, run `sipherd user resume`.",
 )
 SHUTDOWN: Final = _declare(
     b"shutdown",
