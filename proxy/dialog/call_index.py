@@ -5,6 +5,8 @@ The index is a built-in dialog profile, so a label is replicated with its call a
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.profiles import CALL_INDEX_PROFILE
 from proxy.dialog.tracker import DialogTracker
@@ -25,10 +27,15 @@ def remove_label(dialog: Dialog, label: bytes) -> None:
 
 def find_labelled_call(tracker: DialogTracker, label: bytes) -> Dialog | None:
     """Return a live call that has a label, or None."""
-    profiles = tracker.store.profiles
+    return next(list_labelled_calls(tracker, label), None)
+
+
+def list_labelled_calls(tracker: DialogTracker, label: bytes) -> Iterator[Dialog]:
+    """Yield the live calls that have a label."""
+    profiles, seen = tracker.store.profiles, set()
     for key_hash in profiles.table.list_dialog_hashes(profiles.make_table_key(CALL_INDEX_PROFILE, label)):
         for key, _, _ in tracker.store.table.records_in_hash_bucket(key_hash):
-            dialog = tracker.get_dialog(key)
+            dialog = None if key in seen else tracker.get_dialog(key)  # two of the calls may share a bucket
+            seen.add(key)
             if dialog is not None and dialog.is_live and (CALL_INDEX_PROFILE, label) in dialog.profiles():
-                return dialog
-    return None
+                yield dialog

@@ -77,6 +77,7 @@ from proxy.dialog.feature_state.bridge import Bridge
 from proxy.dialog.feature_state.recording import format_recording_for_cdr
 from proxy.dialog.legs.nat import host_of
 from proxy.dialog.legs.remote_phones import find_remote_address
+from proxy.dialog.profiles import CALL_INDEX_PROFILE
 from proxy.dialog.states import EndReason
 from proxy.dialog.view import DialogView
 from proxy.shm.named_values import decode_pairs, find_value_by_name
@@ -215,6 +216,8 @@ def _add_profiles_and_variables_to_cdr(encoded_dialog: bytes, variables: tuple[b
     line.add(b',"profiles":[')
     separator = b'["'
     for name, value in decode_pairs(read_dialog_string(encoded_dialog, PROFILES_INDEX)):
+        if name == CALL_INDEX_PROFILE:  # whose labels are hashes
+            continue
         _add_json_string_to_cdr(separator, name)
         _add_json_string_to_cdr(b',"', value)
         line.add(b"]")

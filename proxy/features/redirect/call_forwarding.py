@@ -20,6 +20,7 @@ from proxy.features.dialog_tracking.profiles import track_call
 from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.redirect.diversion import REASON_PATTERN, count_forwards, diversion_value, read_redirect_reason
 from proxy.features.redirect.forward_record import Forward, ForwardRecord
+from proxy.features.redirect.loops import admit_forward
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.limits import causes
 from proxy.registrar.domains import Domains
@@ -130,7 +131,7 @@ async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[b
     if auth is not None and await auth.is_user_suspended(auth.user_for_aor(forward.user)):
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, causes.SUSPENDED_USER
         return 403
-    return 0
+    return 0 if admit_forward(request, forward.user) else 480
 
 
 async def _route_forwarded(
