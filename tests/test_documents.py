@@ -282,8 +282,10 @@ def test_start_example_loads_a_large_table_after_an_outage(tmp_path):
     kit.database.away = False
     kit.advance(10)
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
+    kit.add_address(1, "192.0.2.50")
     for number, name in (rows[0], rows[200], rows[-1]):
-        invite = kit.request("INVITE", "sip:bob@example.com", caller=f"sip:{number}@example.org")[-1]
+        options = {"caller": f"sip:{number}@example.org", "source": "192.0.2.50:5060"}
+        invite = kit.request("INVITE", "sip:bob@example.com", **options)[-1]
         assert invite.header("From").startswith(f'"{name}" ')
 
 

@@ -56,7 +56,7 @@ async def route(request: sipherd.Request) -> None:
 
     # MWI from the voicemail server, whose From may be the user's own address.
     if method == "NOTIFY" and str(request.source) == VOICEMAIL:
-        request.relay(request.lookup())
+        request.relay(request.lookup(), authenticate=False)
         return
 
     # The sender is a local user, the gateway, or an outside caller of a local user.

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import closing
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from proxy.core.async_operations import AsyncOperation
 from proxy.core.context import WorkerContext
@@ -29,6 +30,7 @@ _QUEUE_DELAY_DECAY: Final = 0.25  # in seconds per second
 # A slice has one step, and one more for each such time that the event loop has taken since the previous slice.
 _LOOP_TIME_PER_STEP_S: Final = 0.002
 _MAX_STEPS_PER_SLICE: Final = 16
+_Result = TypeVar("_Result")
 
 
 class _Suspension:
@@ -306,3 +308,14 @@ class JobRunner:
         self._peak_queue_delay_s = max(decayed_s, min(self.read_queue_delay_s(), _RESPONSE_TIME_S))
         self._queue_delay_read_at = now
         return self._peak_queue_delay_s
+
+
+def run_without_waiting(coroutine: Coroutine[Any, Any, _Result]) -> _Result | None:
+    """Return the result of a coroutine that ends at once. Abandon one that would wait, and return None."""
+    with closing(coroutine):
+        try:
+            coroutine.send(None)
+        except StopIteration as finished:
+            result: _Result = finished.value
+            return result
+    return None

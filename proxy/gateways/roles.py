@@ -47,6 +47,7 @@ class GatewayRoles:
             for gateway in gateway_set.members:
                 self._sets_by_gateway.setdefault(gateway.name, set()).add(name.partition(":")[0])
         self.has_recorders = False
+        self.voicemail_sets: frozenset[str] = frozenset()
 
     def assign(self, recorder_sets: frozenset[str] | None) -> None:
         """Derive the roles for a policy. None stands for one without the default checks, which trusts all gateways."""
@@ -55,6 +56,7 @@ class GatewayRoles:
             for name, settings in self._settings.items()
         }
         self.has_recorders = RECORDER in self._role_by_set.values()
+        self.voicemail_sets = frozenset(name for name, role in self._role_by_set.items() if role == VOICEMAIL)
 
     def get_set_role(self, name: str) -> str:
         """Return the role of a set, or of a group of a table such as `servers:1`."""

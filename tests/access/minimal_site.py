@@ -11,6 +11,7 @@ from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.toll_fraud_agents import CARRIER, PASSWORD, SERVER, VOICEMAIL, Agent, Site
 
 ANN, BOB, EVE = "+4930555100", "+4930555101", "+4930555200"
+DESK, OTHER_DESK = "+4930555300", "+4930555400"  # the aliases of the extension 100 in each tenant
 SPARE, RECORDER = "192.0.2.51", "192.0.2.30"
 _SERVERS = {"voicemail": {"box": VOICEMAIL}, "recorders": {"first": RECORDER}, "srs": {"first": RECORDER}}
 _TASK_STAND_INS = {"carrier_for": None, "enum_lookup": None, "read_password": PASSWORD}
@@ -49,7 +50,7 @@ class Party(Agent):
 
 
 class MinimalSite(Site):
-    """Ann and Bob are users of one tenant, and Eve of another. Bob's phone is registered."""
+    """Ann and Bob are users of one tenant, and Eve of another. Each tenant has an extension 100. Bob is registered."""
 
     def __init__(self, directory: Path, policy: str, settings: str = "", gateway_settings: str = "") -> None:
         directory.mkdir()
@@ -57,7 +58,7 @@ class MinimalSite(Site):
         (directory / "sipherd.toml").write_text(needed + settings)
         (directory / "policy.py").write_text(policy)
         self.has_users, self.has_gateways = "auth.enabled" in needed, "gateways." in needed
-        self.has_recorder = RECORDER in needed
+        self.has_recorder, self.has_voicemail = RECORDER in needed, VOICEMAIL in needed
         self.is_edge_proxy = "protected_mode" in needed
         users = dict.fromkeys([f"{ANN}@example.com", f"{BOB}@example.com", f"{EVE}@example.net"], PASSWORD)
         self.kit = PolicyKit(
@@ -77,7 +78,14 @@ class MinimalSite(Site):
         )
         self.eve = Party(self, "198.51.100.3", EVE, "example.net")
         self.kit.register(self.bob.aor, self.bob.contact)
+        self.desk = self._add_extension("198.51.100.4", "example.com", DESK)
+        self.other_desk = self._add_extension("198.51.100.5", "example.net", OTHER_DESK)
         self._provide_external_data(policy)
+
+    def _add_extension(self, host: str, domain: str, number: str) -> Party:
+        self.kit.users.passwords[f"100@{domain}"] = PASSWORD
+        self.kit.users.aliases[f"sip:{number}@{domain}"] = f"sip:100@{domain}"
+        return Party(self, host, "100", domain)
 
     def _provide_external_data(self, policy: str) -> None:
         if "check_source_address(0)" in policy:  # the customers are known by their addresses

@@ -12,7 +12,8 @@ from itertools import count
 import pytest
 
 from proxy.features.access.permissions import PERMISSIONS, Role
-from tests.access.minimal_site import ANN, BOB, EVE, MinimalSite, Party
+from tests.access.calls import count_loop_rounds, invites, list_callers, reaches
+from tests.access.minimal_site import ANN, BOB, DESK, EVE, MinimalSite, Party
 from tests.access.talkative_caller import find_leaks
 from tests.support.features.toll_fraud_agents import LANDLINE, PBX, Agent, Call
 from tests.support.published_policies import read_published_policies
@@ -60,20 +61,6 @@ WITH_SERVERS = CARELESS.replace(
 )
 
 
-def invites(*agents: Agent) -> list[bytes]:
-    return [invite.data for agent in agents for invite in agent.requests("INVITE")]
-
-
-def reaches(caller: Agent, number: str, callee: Agent, /, *headers: str, **options: str) -> list[bytes]:
-    """Place a call, end it, and return the INVITEs that it has brought to `callee`."""
-    callee.received.clear()
-    call = caller.dial(number, *headers, **options)
-    received = invites(callee)
-    if call.status == 200:
-        call.send("BYE")
-    return received
-
-
 def calls_out(site: MinimalSite) -> bool:
     return bool(reaches(site.ann, LANDLINE, site.carrier))
 
@@ -93,6 +80,38 @@ def try_intruder(site: MinimalSite, intruder: Agent) -> Iterator[str]:
         reaches(intruder, *to, caller=site.ann.aor) for to in ((BOB, site.bob), (LANDLINE, site.carrier))
     ):
         yield "poses as a user"
+    if site.has_users:
+        yield from try_foreign_host(site, intruder)
+        intruder.new_leg(site.bob.aor).send("NOTIFY", "Event: message-summary")
+        if site.bob.requests("NOTIFY"):
+            yield "sets a phone's MWI"
+
+
+def try_foreign_host(site: MinimalSite, intruder: Agent) -> Iterator[str]:
+    for name, site.bob.status in ((ANN, 486), ("100", 200)):
+        site.voicemail.received.clear()
+        reaches(intruder, BOB, site.bob, caller=f"sip:{name}@{intruder.host}")
+        if name in list_callers(site.bob, site.voicemail):
+            yield "presents a user's number at its own host"
+
+
+def try_extension(site: MinimalSite) -> Iterator[str]:
+    if not site.has_users:
+        return
+    site.kit.register(site.eve.aor, site.eve.contact)
+    for number, callee in ((LANDLINE, site.carrier), ("112", site.carrier), (site.eve.aor, site.eve)):
+        if reaches(site.desk, number, callee) and "100" in list_callers(callee):
+            yield f"is shown to {number}"
+    if reaches(site.desk, BOB, site.bob) and DESK in list_callers(site.bob):
+        yield "is hidden from its own tenant"
+    for caller, number in ((site.carrier, DESK), (site.ann, "100")) if site.has_voicemail else ():
+        if any(b"Diversion: <sip:100@example.com>" not in each for each in reaches(caller, number, site.voicemail)):
+            yield "has no mailbox of its own"
+
+
+def try_forwarding_loop(site: MinimalSite) -> Iterator[str]:
+    if site.has_users and site.has_gateways and count_loop_rounds(site, site.spare.aor) > 5:
+        yield "does not end"
 
 
 def try_answering_phone(site: MinimalSite) -> Iterator[str]:
@@ -195,6 +214,8 @@ TRIALS = {
     "an answering phone": try_answering_phone,
     "a voicemail server": try_voicemail_server,
     "a recorder": try_recorder,
+    "an extension": try_extension,
+    "a forwarding loop": try_forwarding_loop,
     "a hanging carrier": try_hanging_carrier,
     "a lost BYE": try_lost_bye,
 }
@@ -295,6 +316,7 @@ def test_identity_in_a_carriers_response_reaches_the_caller(start):
 
 
 WITHOUT_CHECKS = EVERY_REQUEST.replace("on_every_request", "on_every_request(default_checks=False)")
+AUTHORIZING_WITHOUT_CHECKS = WITHOUT_CHECKS.replace("    else:", "    elif await request.authorize():")
 AS_PBX = 'role = "pbx"'
 WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.lookup()", "None")
 
@@ -309,6 +331,14 @@ WITHOUT_USERS = CARELESS.replace("request.save()", "pass").replace("request.look
         ("a stranger poses as a user", {"policy": CARELESS.replace("(phones)", "(phones, authenticate=False)")}),
         ("a stranger asserts any number", {"policy": WITHOUT_CHECKS}),
         ("another tenant asserts any number", {"policy": WITHOUT_CHECKS}),
+        ("a stranger presents a user's number at its own host", {"policy": WITHOUT_CHECKS}),
+        ("a stranger sets a phone's MWI", {"policy": WITHOUT_CHECKS}),
+        ("an extension is shown to 112", {"policy": AUTHORIZING_WITHOUT_CHECKS}),
+        (
+            "an extension has no mailbox of its own",
+            {"policy": POLICIES["README.md-1"], "settings": f"gateways.voicemail.{AS_PBX}"},
+        ),
+        ("a forwarding loop does not end", {"policy": POLICIES["README.md-1"], "settings": "dialog.enabled = false"}),
         ("a withheld number is shown to the callee", {"policy": WITHOUT_CHECKS}),
         (
             "an emergency call 112 reaches no carrier",

@@ -15,6 +15,7 @@ from tests.access.careless_policy import (
     STRANGER,
     TRUSTED,
     UNLISTED,
+    VOICEMAIL,
     aor,
     list_requests,
     make_kit,
@@ -104,8 +105,8 @@ def test_outside_caller_gets_the_phones_response_instead_of_a_late_challenge(tmp
     )
     sent = kit.answer(kit.request("INVITE", aor(BOB), caller=OUTSIDER, source=STRANGER)[-1], 486)
     assert (list_requests(sent), sent[-1].message.status) == ([], 486)
-    assert "authenticate=False" in kit.log[0]
-    assert kit.log[1].startswith("<RelayResult 403>")
+    assert "authenticate=False" in kit.log[-2]
+    assert kit.log[-1].startswith("<RelayResult 403>")
     assert kit.answer(send_as_alice(kit, aor(BOB))[-1], 486)[-1].destination == CARRIER
 
 
@@ -130,11 +131,16 @@ if request.join_profile("calls", "all", limit=1):
     assert invite.header("Proxy-Authorization") is None
 
 
-def test_unlisted_voicemail_server_sends_mwi_in_the_users_name(tmp_path):
-    kit, event = make_kit(tmp_path, "request.relay(request.lookup())"), {"Event": "message-summary"}
-    assert (
-        kit.request("NOTIFY", aor(BOB), caller=aor(BOB), source=UNLISTED, headers=event)[-1].destination == BOBS_PHONE
-    )
+@pytest.mark.parametrize("event", ["message-summary", "dialog"])
+@pytest.mark.parametrize("caller", [aor(BOB), OUTSIDER])
+def test_only_a_known_server_reports_a_state_unless_the_policy_says_otherwise(tmp_path, caller, event):
+    def arrives(kit, source):
+        sent = kit.request("NOTIFY", aor(BOB), caller=caller, source=source, headers={"Event": event})
+        return sent[-1].destination == BOBS_PHONE
+
+    kit = make_kit(tmp_path, "request.relay(request.lookup())")
+    assert [arrives(kit, source) for source in (VOICEMAIL, TRUSTED, UNLISTED)] == [True, True, False]
+    assert arrives(make_kit(tmp_path, "request.relay(request.lookup(), authenticate=False)"), UNLISTED)
 
 
 @pytest.mark.parametrize(

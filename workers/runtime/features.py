@@ -17,6 +17,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.default_checks import DefaultChecks
 from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
 from proxy.features.caller_id.claims import InDialogScreening
@@ -93,7 +94,9 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     if script.records_calls and Recordings in worker.features:
         worker.features[Recordings].follow_forwarded_requests()
     worker.features[PolicyServices].find_password = script.find_password
-    if not script.uses_user_directory:
+    # The default checks need it for the caller ID and for voicemail.
+    has_stored_users = Authentication in worker.features and script.find_password is None
+    if not (script.uses_user_directory or (script.has_default_checks and has_stored_users)):
         worker.features[UserDirectory] = None
     schema = script.settings_schema
     worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)

@@ -413,7 +413,8 @@ class Request(RequestEditor):
             socket: The listener to send from, as "host:port".
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
                 address. A caller from another domain needs no credentials for registered phones, or for a fixed URI
-                without a number, such as "sip:voicemail@192.0.2.20". False relays for any sender.
+                without a number, such as "sip:voicemail@192.0.2.20", except for a NOTIFY. False relays for any
+                sender.
 
         Returns:
             The result. With an empty list of targets it is 480 at once, which the caller gets
@@ -439,7 +440,7 @@ class Request(RequestEditor):
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return to_public_relay_result(request, _result_for_empty_targets(request))
-        protect_caller_id(request, core_targets, False)
+        protect_caller_id(request, core_targets, None)
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
         if _is_ack(request):
             relay_ack(request, core_targets, outcome)
@@ -489,7 +490,7 @@ class Request(RequestEditor):
         destination = _unwrap_gateways(gateways)
         if authenticate and not may_relay(self._request, None, destination):
             return _make_denied_result(self._request)
-        protect_caller_id(self._request, None, True)
+        protect_caller_id(self._request, None, destination)
         return relay_to_gateways(
             self._request,
             destination,

@@ -74,7 +74,7 @@ def prepare_branch_check(request: ProxyRequest) -> None:
     is_operators_call = request.is_transfer_invite and not forwarding.uri_from_3xx_or_refer
     forwarding.command = None if action is None or is_operators_call else [Command(action, list_actors(request))]
     if action is None and request.method == "NOTIFY" and not request.in_dialog:
-        # A user must not set another tenant's MWI. The policy decides on other senders, such as a voicemail server.
+        # A user must not set another tenant's MWI. Any other sender is trusted, or admitted by the policy.
         forwarding.command = [Command(Action.NOTIFY, {actor for actor in list_actors(request) if actor.aor})]
 
 

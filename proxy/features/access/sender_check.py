@@ -13,9 +13,10 @@ from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import PolicyRestarted
-from proxy.features.access.commands import list_event_packages
+from proxy.features.access.commands import find_command
 from proxy.features.access.transit import deny_if_transit
 from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.caller_numbers import is_from_registered_pbx
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.gateways.gateway import GatewaySet
@@ -40,8 +41,8 @@ def may_save(request: ProxyRequest) -> bool:
 def may_relay(request: ProxyRequest, targets: list[Target] | None, gateways: str | GatewaySet | None) -> bool:
     """Return True if a request may go to `targets` or `gateways`. With neither, it follows its Route or Request-URI.
 
-    An unauthenticated caller may reach only phones and named services, and must not claim to be a local user. A carrier
-    must not reach a carrier.
+    An unauthenticated caller may reach only phones and named services, and must not claim to be a local user or
+    report a state to them. A carrier must not reach a carrier.
 
     Raises:
         PolicyRestarted: The sender must authenticate first.
@@ -79,10 +80,10 @@ def are_phones(targets: list[Target]) -> bool:
 
 
 def _poses_as_user(request: ProxyRequest) -> bool:
-    """Return True if the sender claims to be a local user. The From of a voicemail server's MWI is no such claim."""
-    if not needs_authentication(request):
-        return False
-    return request.method != "NOTIFY" or list_event_packages(request.message) != {b"message-summary"}
+    """Return True if the sender claims to be a local user, or a server that reports a state such as MWI."""
+    if needs_authentication(request) or is_from_registered_pbx(request):
+        return True
+    return request.method == "NOTIFY" and find_command(request.message) is None  # a command gets 403
 
 
 def _are_open_to_anyone(forwarding: ForwardingState, targets: list[Target]) -> bool:

@@ -28,3 +28,8 @@ def are_in_same_tenant(domains: Domains, aor: bytes, other_aor: bytes) -> bool:
         return True
     tenant = domains.local_domain_for_host(domain)
     return tenant is not None and tenant == domains.local_domain_for_host(other_domain)
+
+
+def is_any_in_other_tenant(domains: Domains, domain: bytes, aors: list[bytes]) -> bool:
+    """Return True if one of `aors` belongs to another customer than `domain`."""
+    return not all(are_in_same_tenant(domains, domain, aor) for aor in aors)

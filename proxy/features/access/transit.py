@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from proxy.core.default_checks import DefaultChecks
 from proxy.core.forwarding import ForwardingState
@@ -18,6 +18,9 @@ from proxy.registrar.lookup import Target
 
 _STATUS_FORBIDDEN: Final = 403
 
+# A gateway set or its name, or the targets of a relay. None stands for the Route or Request-URI.
+Destination = str | GatewaySet | list[Target] | None
+
 
 def find_restricted_role(forwarding: ForwardingState) -> str:
     """Return the role of a request's sender if that is a carrier or a voicemail server, and otherwise ""."""
@@ -31,14 +34,10 @@ def find_restricted_role(forwarding: ForwardingState) -> str:
     return role if role in (CARRIER, VOICEMAIL) else ""
 
 
-def deny_if_transit(request: ProxyRequest, destination: str | GatewaySet | list[Target] | None) -> bool:
-    """Log the denial and return True if a carrier or a voicemail server would call through a carrier.
-
-    `destination` is a gateway set or its name, or the targets of a relay. None stands for the Route or Request-URI.
-    """
+def deny_if_transit(request: ProxyRequest, destination: Destination) -> bool:
+    """Log the denial and return True if a carrier or a voicemail server would call through a carrier."""
     forwarding, worker = request.forwarding, request.worker
-    gateways = worker.features[GatewayAndTrustedAddresses].gateways
-    if gateways is None or not _is_carrier(forwarding, gateways, destination):
+    if CARRIER not in list_gateway_roles(forwarding, destination):
         return False
     is_operators_call = request.is_transfer_invite and not forwarding.uri_from_3xx_or_refer
     role = find_restricted_role(forwarding)
@@ -51,18 +50,20 @@ def deny_if_transit(request: ProxyRequest, destination: str | GatewaySet | list[
     return True
 
 
-def _is_carrier(
-    forwarding: ForwardingState, gateways: Any, destination: str | GatewaySet | list[Target] | None
-) -> bool:
+def list_gateway_roles(forwarding: ForwardingState, destination: Destination) -> set[str]:
+    """Return the roles of the gateways at a relay's destination. Raise ValueError for an unknown set."""
+    gateways = forwarding.worker.features[GatewayAndTrustedAddresses].gateways
+    if gateways is None:
+        return set()
     if isinstance(destination, str):
-        gateways.get_gateway_set(destination)  # raises the policy's error for an unknown name
-        return bool(gateways.roles.get_set_role(destination) == CARRIER)
+        gateways.get_gateway_set(destination)
+        return {gateways.roles.get_set_role(destination)}
     if isinstance(destination, GatewaySet):
-        return any(gateways.roles.find_role([member]) == CARRIER for member in destination.members)
+        return {gateways.roles.find_role([member]) for member in destination.members}
+    roles = set()
     for target in [target_for_request_uri(forwarding)] if destination is None else destination:
         if not target.aor:
             host = canonical_uri_host(forwarding.next_hop(target).raw)
             members = [*gateways.index_by_source_address.gateways_at_host(host), *gateways.list_gateways_named([host])]
-            if gateways.roles.find_role(members) == CARRIER:
-                return True
-    return False
+            roles.add(gateways.roles.find_role(members))
+    return roles - {""}

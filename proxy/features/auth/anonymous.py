@@ -34,18 +34,19 @@ def anonymous_caller_uri(request: ServerRequest) -> Uri:
         realm = proxy_authorization_realm(message)
         if any(feature.serves_realm(realm) for feature in request.worker.features.hooks_for_serves_realm):
             realm = b""  # all domains share it
-        host = realm or _find_registered_domain(request) or parse_uri(message.request_uri).host
+        registered = find_registered_domain(request) if not realm and len(domains.served) > 1 else b""
+        host = realm or registered or parse_uri(message.request_uri).host
         if host in domains.served and b":" not in host:
             return parse_uri(b"sip:anonymous@" + host)
     return parse_uri(message.from_uri)
 
 
-def _find_registered_domain(request: ServerRequest) -> bytes:
+def find_registered_domain(request: ServerRequest) -> bytes:
     """Return the domain in which the name in a request's Contact is registered from its source, or b""."""
     worker, contact = request.worker, contact_uri(request.message.header(CONTACT) or b"")
     served = worker.registrar.rules.domains.served
     user, at_sign, _ = contact.partition(b"@")
-    if not at_sign or not 1 < len(served) <= _MAX_DOMAINS_SEARCHED:
+    if not at_sign or len(served) > _MAX_DOMAINS_SEARCHED:
         return b""
     try:
         phones = [

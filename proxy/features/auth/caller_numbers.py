@@ -17,6 +17,8 @@ from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.call_index import find_labelled_call
 from proxy.errors import BadMessage
+from proxy.features.auth.anonymous import find_registered_domain, parse_first_hop
+from proxy.features.auth.known_users import get_number_owner
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.header_ids import DIVERSION, FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr, split_commas
@@ -44,12 +46,36 @@ def claims_further_number(message: Message) -> bool:
 
 
 def move_to_dialled_domain(request: ServerRequest, caller: Uri) -> Uri:
-    """Return a new call's From with the dialled domain in place of a foreign IP address, which is the PBX's own."""
+    """Return a new call's From with the dialled domain in place of a foreign IP address, which is the PBX's own.
+
+    An address of this server names no domain, so the one in which the PBX is registered is taken instead.
+    """
     if request.method != "INVITE" or request.in_dialog or not is_ip_address(caller.host):
         return caller
     domain = request.worker.registrar.rules.domains.local_domain_for_host(request.message.uri.host)
+    if domain and (domain != request.message.uri.host or is_ip_address(domain)):
+        domain = _find_pbx_domain(request, caller) or domain
     is_usable = domain and b":" not in domain and caller.is_sip
     return parse_uri(uri_with(caller, None, domain, None)) if is_usable else caller
+
+
+def is_from_registered_pbx(request: ServerRequest) -> bool:
+    """Return True for a call whose From has an IP address, and whose sender can authenticate in the dialled domain."""
+    caller = parse_uri(request.message.from_uri)
+    if request.method != "INVITE" or not is_ip_address(caller.host) or is_anonymous_uri(caller):
+        return False
+    return _find_pbx_domain(request, caller) == move_to_dialled_domain(request, caller).host
+
+
+def _find_pbx_domain(request: ServerRequest, caller: Uri) -> bytes:
+    """Return the domain of the user whom From or Contact names, if that user is registered from the source; or b""."""
+    worker = request.worker
+    name, _, domain = get_number_owner(worker, caller.user, b"").rpartition(b"@")
+    if domain and b":" not in domain:
+        phones = worker.registrar.lookup_targets(parse_uri(b"sip:%b@%b" % (escape_user(name), domain)), "", worker.wall)
+        if any(parse_first_hop(phone).host == request.source.host for phone in phones):
+            return domain
+    return find_registered_domain(request)
 
 
 def inbound_call_label(account: bytes, caller: bytes) -> bytes:

@@ -16,7 +16,8 @@ from proxy.sip.headers import parse_name_addr, split_commas
 from proxy.sip.message import Message
 from proxy.sip.uri import escape_user, parse_uri
 
-_MIN_NUMBER_DIGITS: Final = 6  # fewer are an extension, a room number or a year
+NO_NUMBER_URI: Final = b"sip:unavailable@unknown.invalid"  # 3GPP TS 23.003: the network has no number
+MIN_NUMBER_DIGITS: Final = 6  # fewer are an extension, a room number or a year
 _NUMBER: Final = re.compile(rb"\+?[0-9]{1,32}")
 _NOT_DIGITS: Final = bytes(byte for byte in range(256) if byte not in b"0123456789")
 
@@ -53,7 +54,7 @@ def find_allowed_number(message: Message, prefixes: tuple[bytes, ...]) -> bytes:
 
 def shows_other_number(display_name: bytes, uri: bytes) -> bool:
     """Return True if a display name contains a telephone number other than that of `uri`."""
-    has_number = len(_significant_digits(display_name)) >= _MIN_NUMBER_DIGITS
+    has_number = len(_significant_digits(display_name)) >= MIN_NUMBER_DIGITS
     return has_number and not _is_spelling_of(display_name, parse_uri(uri).user)
 
 
@@ -77,7 +78,7 @@ def verified_party_uri(worker: WorkerContext, party: Party) -> bytes:
 def _is_spelling_of(text: bytes, number: bytes) -> bool:
     """Return True if `text` is `number`, possibly with separators or without its country code."""
     digits = _significant_digits(text)
-    return len(digits) >= _MIN_NUMBER_DIGITS and _significant_digits(number).endswith(digits)
+    return len(digits) >= MIN_NUMBER_DIGITS and _significant_digits(number).endswith(digits)
 
 
 def _significant_digits(text: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """What the server does to the caller ID of each relayed request, whether or not the policy screens it.
 
 It removes the identities that an untrusted sender claims (RFC 3325 §5), and keeps a withheld number from untrusted
-parties (RFC 3323 §5). Whatever the policy has set itself stays.
+parties (RFC 3323 §5). Whatever the policy has set itself stays, except an extension that would leave its tenant.
 """
 
 from __future__ import annotations
@@ -16,27 +16,33 @@ from proxy.core.targets import target_for_request_uri
 from proxy.core.withheld import is_withheld, is_withheld_address
 from proxy.dialog.feature_state.topology_hiding import FLAG_B2BUA, FLAG_KEEP_CONTACT_USER, TopologyHidingState
 from proxy.features.access.sender_check import are_phones, is_trusted_sender
+from proxy.features.access.transit import Destination
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.caller_numbers import number_in
 from proxy.features.caller_id.claims import remove_unverified_claims
+from proxy.features.caller_id.public_numbers import present_public_numbers
+from proxy.features.caller_id.recipients import find_recipients
 from proxy.features.caller_id.screening import (
     apply_screening,
     find_verified_uri,
     is_acceptable_name,
     request_identity_privacy,
 )
+from proxy.features.caller_id.unverified import is_marked_as_unverified, mark_unverified_caller
+from proxy.features.caller_id.voicemail import name_mailbox
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
 from proxy.features.topology_hiding.withheld import contains_any, list_revealing_headers, list_revealing_texts
+from proxy.gateways.gateway import GatewaySet
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT, FROM, P_ASSERTED_IDENTITY, VIA
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
 
-def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_for_gateways: bool) -> None:
-    """Prepare an initial request for `targets`, for a gateway set, or with neither for its own Route or Request-URI."""
+def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, gateways: str | GatewaySet | None) -> None:
+    """Prepare an initial request for `targets`, for `gateways`, or with neither for its own Route or Request-URI."""
     if request.in_dialog or request.worker.features.get(DefaultChecks) is None:
         return
     forwarding = request.forwarding
@@ -48,20 +54,62 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, is_fo
     has_claimed = not is_asserted and remove_unverified_claims(forwarding, has_auth)
     if is_user and request._is_emergency():
         _identify_emergency_caller(request)
-        return
-    if is_user and not _has_asserted_identity(forwarding):
+    elif is_user and not _has_asserted_identity(forwarding):
         _remove_other_number_from_name(request)
         if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
             _assert_identity(forwarding, find_verified_uri(request))
     elif has_auth and request.forwarded_by is not None and (targets is None or not are_phones(targets)):
         _screen_forwarded_call(request)
     if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
-        untrusted = [] if is_for_gateways else _list_untrusted(forwarding, targets)
+        untrusted = _list_untrusted(forwarding, targets) if gateways is None else []
         if untrusted or (has_auth and (is_user or is_asserted)):
             _withhold(forwarding, is_asserted, len(untrusted) > 0)
         if untrusted:
             _remove_revealing_headers(forwarding, untrusted, targets is None)
             _hide_topology(forwarding, is_asserted)
+    if has_auth and (forwarding.is_invite or request.method == "MESSAGE"):
+        _adapt_to_recipients(request, targets if gateways is None else gateways, is_user or is_asserted)
+
+
+def _adapt_to_recipients(request: ProxyRequest, destination: Destination, is_verified: bool) -> None:
+    """Apply the rules that depend on who receives a request. The usual call needs none, and no lookup."""
+    forwarding = request.forwarding
+    is_unverified = not is_verified and not _has_asserted_identity(forwarding)
+    may_show_extension = _may_show_extension(request, destination)
+    if not (is_unverified or may_show_extension or _may_be_voicemail(forwarding, destination)):
+        return
+    recipients = find_recipients(request, destination)
+    if is_unverified:
+        mark_unverified_caller(request, recipients)
+    if forwarding.is_invite and recipients.mailbox:
+        name_mailbox(request, recipients.mailbox)
+    if may_show_extension:
+        present_public_numbers(request, recipients)
+
+
+def _may_show_extension(request: ProxyRequest, destination: Destination) -> bool:
+    """Return False if a request certainly shows only public numbers, or stays within its sender's domain."""
+    if request.forwarded_by is not None or request.is_transfer_invite:
+        return True
+    account, alias = request.forwarding.authenticated_caller, request.verified_caller_uri
+    if len(account) == 0 or (account.startswith(b"+") and (len(alias) == 0 or alias.startswith(b"sip:+"))):
+        return False
+    if not isinstance(destination, list):
+        return True
+    domain = account[account.rfind(b"@") :]
+    for target in destination:  # noqa: SIM110 - no closures in cdef
+        if not target.aor.endswith(domain):
+            return True
+    return False
+
+
+def _may_be_voicemail(forwarding: ForwardingState, destination: Destination) -> bool:
+    if isinstance(destination, list) and are_phones(destination):
+        return False
+    gateways = forwarding.worker.features[GatewayAndTrustedAddresses].gateways
+    if gateways is None or not gateways.roles.voicemail_sets:
+        return False
+    return not isinstance(destination, str) or ":" in destination or destination in gateways.roles.voicemail_sets
 
 
 def _has_asserted_identity(forwarding: ForwardingState) -> bool:
@@ -106,7 +154,9 @@ def _remove_other_number_from_name(request: ProxyRequest) -> None:
 def _screen_forwarded_call(request: ProxyRequest) -> None:
     """Keep a user from presenting any number by forwarding or transferring an unauthenticated call to a carrier."""
     forwarding = request.forwarding
-    if not _has_asserted_identity(forwarding) and FROM not in forwarding.headers_before_rewrite:
+    if _has_asserted_identity(forwarding):
+        return
+    if FROM not in forwarding.headers_before_rewrite or is_marked_as_unverified(forwarding):
         apply_screening(request, b"", (), None)
 
 

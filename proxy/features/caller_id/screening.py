@@ -8,7 +8,13 @@ from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_a
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.withheld import is_withheld
 from proxy.features.caller_id.claims import remove_received_claims
-from proxy.features.caller_id.evidence import account_uri, find_allowed_number, shows_other_number, user_uri
+from proxy.features.caller_id.evidence import (
+    NO_NUMBER_URI,
+    account_uri,
+    find_allowed_number,
+    shows_other_number,
+    user_uri,
+)
 from proxy.features.gateways.gateway_sets import find_source_gateway
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY, REFERRED_BY
 from proxy.sip.headers import contact_uri, parse_name_addr, quote_string, rewrite_name_addr
@@ -120,7 +126,7 @@ def _present(forwarding: ForwardingState, uri: bytes, name: bytes | None) -> Non
     sender = parse_name_addr(changes.new_header_value(FROM) or message.value(message.first_header_index(FROM)))
     display = sender.display
     if name is None:
-        name = display if display and is_acceptable_name(display, uri) else b""
+        name = display if display and sender.uri != NO_NUMBER_URI and is_acceptable_name(display, uri) else b""
     if name != display or (sender.uri != uri and not _names_same_user(forwarding, sender.uri, uri)):
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, name, uri))
     parts = (quote_string(name), b" <", uri, b">") if name else (b"<", uri, b">")
