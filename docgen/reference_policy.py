@@ -26,6 +26,7 @@ PRIVATE_BASES = {
     "RequestEditor": "proxy/api/public/request_editor.py",
     "RequestFields": "proxy/api/public/request_fields.py",
 }
+PLAIN_FUNCTIONS = ("parse_number",)
 SPECIAL_METHODS = {"__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"}
 
 
@@ -33,9 +34,11 @@ def render_policy_api() -> str:
     """Render docs/reference/policy-api.md."""
     exported = dict(_exports("sipherd/policy_api.py"))
     blocks = [INTRODUCTION, "## Decorators"]
-    for name, nodes in exported.items():
-        if isinstance(nodes[-1], ast.FunctionDef):
-            blocks += _function(f"sipherd.{name}", nodes)
+    functions = {name: nodes for name, nodes in exported.items() if isinstance(nodes[-1], ast.FunctionDef)}
+    for name in sorted(functions, key=lambda name: name in PLAIN_FUNCTIONS):
+        if name == PLAIN_FUNCTIONS[0]:
+            blocks.append("## Functions")
+        blocks += _function(f"sipherd.{name}", functions[name])
     exported |= _exports("sipherd/testing/__init__.py")
     classes = {name: n[-1] for name, n in exported.items() if isinstance(n[-1], ast.ClassDef)}
     testing = dict(_exports("sipherd/testing/__init__.py"))

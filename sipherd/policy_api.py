@@ -31,6 +31,9 @@ from proxy.features.lookups.sql_query import SqlChange
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.tasks.task import Task, TaskError
 from proxy.gateways.routes import Routes
+from proxy.numbers.home import Home
+from proxy.numbers.number import Number
+from proxy.numbers.parsing import parse_number
 from proxy.sip.sdp import MediaStream
 from workers.runtime.task_resources import resource
 
@@ -42,9 +45,11 @@ __all__ = [
     "Event",
     "Gateway",
     "Headers",
+    "Home",
     "HttpResult",
     "MediaStream",
     "NameAddr",
+    "Number",
     "Party",
     "RelayResult",
     "Reply",
@@ -75,6 +80,7 @@ __all__ = [
     "on_reply",
     "on_request",
     "on_start",
+    "parse_number",
     "password_source",
     "resource",
     "task",

@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parent.parent
 # A package may import only from itself and from earlier rows, not from its own row.
 LAYERS = (
     ("proxy.errors", "proxy.constants", "proxy.releases", "proxy.limits", "proxy.shared_code"),
-    ("proxy.versions",),
+    ("proxy.versions", "proxy.numbers"),
     ("proxy.sip",),
     ("proxy.shm", "proxy.transaction"),
     ("proxy.registrar", "proxy.dialog", "proxy.streams", "proxy.cluster", "proxy.storage"),

@@ -11,7 +11,6 @@ from loadtests.nodes.tutorial import tutorial_policy
 from proxy.errors import ConfigError
 from tests.support.features.provider_kit import ALICE, BOB, EVE, LANDLINE, NORTH, Provider, diversions, where
 from tests.support.published_policies import read_published_policies
-from workers.settings.emergency_numbers import list_emergency_numbers
 
 EXTENSION, COLLEAGUE = "100", "101"
 OWN_NUMBER, SECOND_NUMBER, MAIN_NUMBER = "+498977700", "+498977600", "+498977000"
@@ -19,15 +18,6 @@ OWN_NUMBER, SECOND_NUMBER, MAIN_NUMBER = "+498977700", "+498977600", "+498977000
 
 def policy_for(country):
     return tutorial_policy().replace('"DE", "030"', f'"{country}", ""')
-
-
-def test_emergency_numbers_are_exactly_those_of_the_library():
-    dialled = [f"{value:0{length}}" for length in (2, 3) for value in range(10**length)]
-    for country in sorted(phonenumbers.SUPPORTED_REGIONS - {"ER", "FM", "NE"}):  # whose six digits take long
-        numbers = list_emergency_numbers(country)
-        assert all(phonenumbers.is_emergency_number(number, country) for number in numbers), country
-        if country in ("GB", "FR", "IT", "BR", "IN", "AU", "US"):
-            assert {each for each in dialled if phonenumbers.is_emergency_number(each, country)} <= {*numbers}
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final
 
+from proxy.numbers.parsing import parse_number
 from proxy.shm.event_ring import normalize_search_term
 
 _PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[\d\s()/.\-]+")
@@ -35,19 +36,11 @@ def is_spaced_term(words: Sequence[object]) -> bool:
 
 def list_dialled_forms(user_at_domain: bytes) -> list[bytes]:
     """Return how an E.164 number is dialled at home and from abroad, as in 030555100 and 004930555100."""
-    import phonenumbers  # only a search needs its data
-
     digits = normalize_search_term(user_at_domain)
-    if not digits.isdigit():
+    number = parse_number("+" + digits.decode()) if digits.isdigit() else None
+    if number is None or not (number.is_valid or user_at_domain.startswith(b"+")):
         return []
-    try:
-        number = phonenumbers.parse(f"+{digits.decode()}")
-    except phonenumbers.NumberParseException:
-        return []
-    if not (user_at_domain.startswith(b"+") or phonenumbers.is_valid_number(number)):
-        return []
-    national = phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.NATIONAL)
-    return [re.sub(r"\D", "", national).encode(), b"00" + digits]
+    return [re.sub(r"\D", "", number.national).encode(), b"00" + digits]
 
 
 def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
+from proxy.numbers.plan import is_known_country
 from workers.policy.first_api import reject_first_api_imports, reject_undecorated_handlers
 from workers.policy.local_modules import collect_first_arguments, collect_identifiers_used_by_script, find_local_modules
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_importer import PolicyImporter, add_library_directory, import_error_advice
-from workers.settings.emergency_numbers import is_known_country
 
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler

@@ -13,12 +13,12 @@ from proxy.core.ring_timeout_restart import RingTimeoutRestartRule
 from proxy.features.auth.authentication import AuthenticationRules
 from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits.algorithms import rate_limit_algorithm_id
+from proxy.numbers.home import Home
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.process_table import Counters
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID
-from workers.settings.emergency_numbers import list_emergency_numbers
 from workers.settings.sections import Config
 
 
@@ -38,7 +38,7 @@ def apply_worker_limits(config: Config, worker: WorkerContext) -> None:
 @lru_cache(4)
 def build_emergency_matcher(listed: tuple[str, ...], country: str) -> EmergencyMatcher:
     """Return the matcher for a country's emergency numbers, and for what `[routing] emergency` has `listed`."""
-    national = list_emergency_numbers(country) if country else ()
+    national = Home(country).emergency_numbers
     return EmergencyMatcher([name.encode() for name in dict.fromkeys((*national, *listed))])
 
 

@@ -1,0 +1,85 @@
+"""The place from which a number is dialled."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from proxy.numbers.plan import NO_COUNTRY, NumberingPlan, find_plans, load_plan
+from proxy.numbers.short_codes import load_short_codes
+
+
+class Home:
+    """The country and the area from which a number is dialled.
+
+    Args:
+        country: A code of ISO 3166, such as "GB". Without one, only numbers with a + can be read.
+        area_code: The digits that a local number omits, with or without the trunk prefix, such as "020".
+
+    Raises:
+        ValueError: The country is unknown.
+    """
+
+    __slots__ = ("_area_code", "_number", "_plan")
+
+    def __init__(self, country: str = "", area_code: str = "") -> None:
+        self._plan: NumberingPlan | None = load_plan(country) if country else None
+        self._area_code = area_code.removeprefix(self._plan.trunk_prefix) if self._plan and area_code else ""
+        self._number = ""
+
+    def __repr__(self) -> str:
+        return f"Home({self.country!r}, {self.area_code!r})"
+
+    @property
+    def country(self) -> str:
+        """The country's code of ISO 3166, or ""."""
+        return "" if self._plan is None else self._plan.region
+
+    @property
+    def area_code(self) -> str:
+        """The area code without the trunk prefix, such as "20" for London; "" if there are no local numbers."""
+        return (self._number and _find_area_code(self._number)) or self._area_code
+
+    @property
+    def emergency_numbers(self) -> tuple[str, ...]:
+        """The country's emergency numbers. The first one reaches every service."""
+        return () if self._plan is None else load_short_codes(self._plan.region).emergency_numbers
+
+    def of(self, number: str) -> Home:
+        """Return the home of a caller, given the caller's own number in E.164 format.
+
+        This home supplies what the number does not tell: the area code of a mobile number, or everything for a name.
+
+        Example:
+            manchester = sipherd.Home("GB", "020").of("+441614960000")
+        """
+        plan = self._find_plan(number) if number[:1] == "+" and number[1:].isdigit() and number.isascii() else None
+        if plan is None or plan.region == NO_COUNTRY:
+            return self
+        home = Home()
+        home._plan = plan
+        home._area_code = self._area_code if plan is self._plan else ""
+        home._number = number
+        return home
+
+    def _find_plan(self, number: str) -> NumberingPlan | None:
+        plans = find_plans(number[1:])
+        if len(plans) < 2:
+            return plans[0] if plans else None
+        national = number[len(plans[0].e164_prefix) :]
+        candidates = (self._plan, *plans) if self._plan is not None and self._plan in plans else plans
+        for plan in candidates:
+            if plan.find_type(national):
+                return plan
+        return next((each for each in plans if each.has_leading_digits(national)), candidates[0])
+
+
+@lru_cache(1024)
+def _find_area_code(number: str) -> str:
+    """Return the area code of a number in E.164 format, or "". This is slow, but only local numbers need it."""
+    import phonenumbers
+
+    try:
+        parsed = phonenumbers.parse(number)
+    except phonenumbers.NumberParseException:
+        return ""
+    return phonenumbers.national_significant_number(parsed)[: phonenumbers.length_of_geographical_area_code(parsed)]
