@@ -83,7 +83,8 @@ nav:
       - Browser phones with WebRTC: webrtc.md
       - Mobile push notifications: mobile.md
   - Users and data:
-      - Authentication and tenants: authentication.md
+      - Authentication: authentication.md
+      - Tenants: tenants.md
       - Provisioning: provisioning.md
       - Settings per user: user-settings.md
       - SQL databases and Redis: storage.md

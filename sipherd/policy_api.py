@@ -22,6 +22,7 @@ from proxy.api.public.request import Request
 from proxy.api.public.saved_changes import SavedChanges
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
+from proxy.api.public.tenant import Tenant
 from proxy.api.public.values import Address, Branch, Gateway, Target, Uri, User
 from proxy.dialog.validation import Validity
 from proxy.errors import TableError
@@ -67,6 +68,7 @@ __all__ = [
     "Target",
     "Task",
     "TaskError",
+    "Tenant",
     "Translation",
     "Uri",
     "User",

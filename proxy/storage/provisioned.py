@@ -52,21 +52,31 @@ DIALPLAN_TABLE: Final = "dialplan"  # a default too, but older versions lack it 
 # that names the table keeps the key of older versions, which is the row ID.
 ADDED_DIALPLAN_KEY_COLUMNS: Final = ("dpid", "pr")
 ADDED_TABLE_MARK: Final = "+"
+TENANTS_TABLE: Final = "sipherd_tenants"  # replicated whenever the users are
 
 
-def group_replicated_tables(setting: Sequence[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Split `[cluster] provisioned` into the main tables and the added ones, which are replicated separately.
+class TableGroups(NamedTuple):
+    """The groups of tables that are replicated separately. Nodes exchange a group only if its tables are the same.
 
-    Nodes exchange a group only if they have the same tables in it. With two groups, users are still replicated
-    while a table is added to one node after the other.
+    So users are still replicated while a table is added to one node after the other, or a peer knows no tenants.
     """
+
+    main: tuple[str, ...]
+    added: tuple[str, ...]
+    tenants: tuple[str, ...]
+
+
+def group_replicated_tables(setting: Sequence[str]) -> TableGroups:
+    """Split `[cluster] provisioned` into its groups."""
+    setting = [name for name in setting if name.removeprefix(ADDED_TABLE_MARK) != TENANTS_TABLE]
     main = tuple(name for name in setting if not name.startswith(ADDED_TABLE_MARK))
     added = [name.removeprefix(ADDED_TABLE_MARK) for name in setting if name.startswith(ADDED_TABLE_MARK)]
     if added:
         main, added = DEFAULT_REPLICATED_TABLES, [*main, *added]
     if set(main) == set(DEFAULT_REPLICATED_TABLES):
         added.append(DIALPLAN_TABLE)
-    return main, tuple(sorted(set(added) - set(main)))
+    tenants = (TENANTS_TABLE,) if "subscriber" in main else ()
+    return TableGroups(main, tuple(sorted(set(added) - set(main))), tenants)
 
 
 def list_replicated_tables(setting: Sequence[str]) -> list[str]:

@@ -35,6 +35,7 @@ ALL_ROWS_HASH_ANNOUNCEMENT: Final = 1
 ROW_SYNC_REQUEST: Final = 2
 ROW_SYNC_RESPONSE: Final = 3
 ADDED_TABLES_PREFIX: Final = b"\x04"  # precedes any of these about the added tables
+TENANTS_PREFIX: Final = b"\x05"  # and this one, about the tenants
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")

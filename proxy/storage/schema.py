@@ -176,8 +176,22 @@ subscriber_table = _table(
     # lists, separated by spaces; not in `address`, because older versions would trust them there
     Column("addresses", Text, nullable=True, info={"optional": True}),
     Column("contacts", Text, nullable=True, info={"optional": True}),
+    Column("display_name", _char_type(64), nullable=True, info={"optional": True, "any_type": True}),
+    Column("public_number", _char_type(64), nullable=True, info={"optional": True}),  # one of the user's aliases
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
+)
+# Not in OpenSIPS. `domain` would not do, because it lacks the configured domains, and may be Kamailio's table.
+tenants_table = _table(
+    "sipherd_tenants",
+    _id_column(),
+    _text_column("domain", 64, None),
+    _nullable_text_column("name", 64),
+    _nullable_text_column("number", 64),
+    Column("suspended", SmallInteger, nullable=True),
+    Column("settings", Text, nullable=True),  # a JSON object
+    UniqueConstraint("domain", name="tenant_idx"),
+    Index("tenant_number_idx", "number"),
 )
 uri_table = _table(
     "uri",

@@ -19,6 +19,7 @@ from sipherd.cli.cdr_subcommands import CDR_SUBCOMMANDS, PERIOD_ARGUMENTS, selec
 from sipherd.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
 from sipherd.cli.setup_subcommands import SETUP_SUBCOMMANDS
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from sipherd.cli.tenant_subcommands import TENANT_SUBCOMMANDS
 from sipherd.cli.user_subcommands import (
     USER_SUBCOMMANDS,
     first_sql_url,
@@ -41,6 +42,7 @@ _COMMAND_GROUP_HELP: Final = {
     "cdr": "Export CDRs, and process CDR files.",
     "cluster": "Set up and operate a pair of nodes with a virtual IP.",
     "user": "List, add, show and change customers' accounts.",
+    "tenant": "List, add, show and change tenants, whose users inherit from them.",
 }
 
 
@@ -442,6 +444,7 @@ def restore_node(archive: Path, check: bool, first_node: bool, all_files: bool, 
 
 
 COMMANDS.extend(USER_SUBCOMMANDS)
+COMMANDS.extend(TENANT_SUBCOMMANDS)
 
 
 @register_subcommand("db create", CONFIG_ARGUMENT)

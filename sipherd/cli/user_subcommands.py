@@ -23,6 +23,11 @@ register_subcommand = partial(add_subcommand, USER_SUBCOMMANDS)
 _NUMBER_ARGUMENT: Final = declare_argument("number", help="NUMBER in the user's domain, or NUMBER@DOMAIN")
 _ADDRESS_ARGUMENT: Final = declare_argument("address", help="IP or IP/MASK, or with a tech prefix PREFIX@IP")
 _CONTACT_ARGUMENT: Final = declare_argument("contact", help="a SIP URI, such as sip:192.0.2.7:5060")
+ASSIGNMENTS_ARGUMENT: Final = declare_argument(
+    "assignments", nargs="+", metavar="NAME=VALUE", help="a setting; NAME= removes the stored value"
+)
+NAME_ARGUMENT: Final = declare_argument("name", help="the name; '' removes it")
+PUBLIC_NUMBER_ARGUMENT: Final = declare_argument("number", help="a public number; '' removes the choice")
 _FORCE_ARGUMENT: Final = declare_argument(
     "--force", action="store_true", help="accept a domain that is not served, or a number that another tenant has"
 )
@@ -57,15 +62,27 @@ def show_user(user: str, as_json: bool, config: Path) -> None:
     "user add",
     SIP_USER_ARGUMENT,
     declare_argument("--pbx", action="store_true", help="make it a PBX account, which is called by its numbers"),
-    declare_argument("--no-password", action="store_true", help="for a trunk that only its address authenticates"),
+    declare_argument("--no-password", action="store_true", help="for a ring group, or a trunk with a source address"),
+    declare_argument("--name", help="the display name"),
+    declare_argument("--number", help="the public number"),
     _FORCE_ARGUMENT,
     JSON_ARGUMENT,
     CONFIG_ARGUMENT,
 )
-def add_user(user: str, pbx: bool, no_password: bool, force: bool, as_json: bool, config: Path) -> None:
+def add_user(
+    user: str,
+    pbx: bool,
+    no_password: bool,
+    name: str | None,
+    number: str | None,
+    force: bool,
+    as_json: bool,
+    config: Path,
+) -> None:
     """Add a user. The password is prompted for, or read from stdin. Exit status 1 if the user has another one."""
     with _opening_account(user, as_json, config) as account:
-        account.add(None if no_password else read_password(), pbx, force)
+        fields = {field: text for field, text in (("display_name", name), ("number", number)) if text is not None}
+        account.add(None if no_password else read_password(), pbx, force, **fields)
 
 
 @register_subcommand("user remove", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
@@ -98,7 +115,7 @@ def resume_user(user: str, as_json: bool, config: Path) -> None:
 @register_subcommand(
     "user set",
     SIP_USER_ARGUMENT,
-    declare_argument("assignments", nargs="+", metavar="NAME=VALUE", help="a setting; NAME= restores its default"),
+    ASSIGNMENTS_ARGUMENT,
     JSON_ARGUMENT,
     CONFIG_ARGUMENT,
 )
@@ -108,10 +125,28 @@ def set_settings(user: str, assignments: list[str], as_json: bool, config: Path)
         account.load().change_settings(assignments)
 
 
+@register_subcommand("user set-name", SIP_USER_ARGUMENT, NAME_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
+def set_name(user: str, name: str, as_json: bool, config: Path) -> None:
+    """Change a user's display name."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().set_name(name)
+
+
+@register_subcommand(
+    "user set-number", SIP_USER_ARGUMENT, PUBLIC_NUMBER_ARGUMENT, _FORCE_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT
+)
+def set_number(user: str, number: str, force: bool, as_json: bool, config: Path) -> None:
+    """Choose the public number that a user presents, and add it if it is new. The user keeps the other numbers."""
+    with _opening_account(user, as_json, config) as account:
+        account.load().set_number(number, force)
+
+
 @register_subcommand("user check", CONFIG_ARGUMENT)
 def check_settings(config: Path) -> None:
     """List the stored settings that the policy's file rejects, and so would ignore. Exit status 1 if there are any."""
+    from proxy.features.auth.user_settings import merge_settings
     from workers.provisioning.settings_text import require_settings_schema
+    from workers.provisioning.tenant_commands import list_tenants
     from workers.provisioning.user_csv import read_all_users
     from workers.storage.aliases import address_in_row
     from workers.storage.directory_rows import settings_text
@@ -119,11 +154,17 @@ def check_settings(config: Path) -> None:
     settings = load_config_with_sql(config)
     schema = require_settings_schema(settings)
 
-    def describe(row: Any) -> list[str]:
-        problems = schema.load(settings_text(row.get("settings"))).problems
-        return [f"{'@'.join(address_in_row(row))}: {problem}" for problem in problems]
+    tenants = {each["id"]: merge_settings("", each["settings"]) or "" for each in list_tenants(settings)}
+    lines = [f"{domain}: {problem}" for domain, text in tenants.items() for problem in schema.load(text).problems]
+    valid_texts = {x: merge_settings("", schema.load(text).valid_values) or "" for x, text in tenants.items()}
 
-    if lines := sorted(line for lines in read_all_users(first_sql_url(settings), describe) for line in lines):
+    def describe(row: Any) -> list[str]:
+        user = address_in_row(row)
+        problems = schema.load(settings_text(row.get("settings")), valid_texts.get(user[1], "")).problems
+        return [f"{'@'.join(user)}: {problem}" for problem in problems]
+
+    lines += sorted(line for each in read_all_users(first_sql_url(settings), describe) for line in each)
+    if lines:
         print(*format_result_lines(lines), sep="\n")
         raise SystemExit(1)
     print("All stored settings are valid.")

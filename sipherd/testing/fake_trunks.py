@@ -37,7 +37,8 @@ class FakeTrunks(TrunkRecords):
 
     def get_contacts(self, aor: bytes) -> list[str]:
         """Return a user's fixed contacts, unless the user is suspended."""
-        return [] if aor.decode() in self._users.suspended else super().get_contacts(aor)
+        name, _, domain = aor.decode().rpartition("@")
+        return [] if self._users.is_suspended(name, domain) else super().get_contacts(aor)
 
     def add(self, aor: str, addresses: Iterable[str], contacts: Iterable[str], numbers: Iterable[str]) -> None:
         """Make a user a PBX account with these values; raise ValueError if one is invalid."""

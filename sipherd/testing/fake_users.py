@@ -7,7 +7,14 @@ from typing import Any, NamedTuple
 import orjson
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.features.auth.directory_records import ALIAS_RECORD, USER_RECORD, is_public_number
+from proxy.features.auth.directory_records import (
+    ALIAS_RECORD,
+    TENANT_RECORD,
+    USER_RECORD,
+    Profile,
+    TenantRecord,
+    is_public_number,
+)
 from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND, encode_user_flags
 from proxy.features.auth.user_settings import decode_settings, merge_settings
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus
@@ -27,6 +34,9 @@ class FakeUsers:
         passwords: The passwords by user.
         settings: The stored settings by user. `User.change` updates them.
         aliases: The users' URIs by alias URI.
+        display_names: The display names by "name@domain".
+        numbers: The chosen public numbers by "name@domain".
+        tenants: The tenants by domain, each with any of the keys "name", "number", "suspended" and "settings".
         pbx_accounts: The users that are PBX accounts.
         suspended: The users that are suspended. Set it before their first request.
         away: True makes `find_user`, `settings` and `change` fail, as if the database were down and nothing cached.
@@ -36,6 +46,9 @@ class FakeUsers:
         self.passwords = passwords
         self.settings: dict[str, dict[str, Any]] = {}
         self.aliases: dict[str, str] = {}
+        self.display_names: dict[str, str] = {}
+        self.numbers: dict[str, str] = {}
+        self.tenants: dict[str, dict[str, Any]] = {}
         self.pbx_accounts: set[str] = set()
         self.suspended: set[str] = set()
         self.away = False
@@ -50,13 +63,18 @@ class FakeUsers:
         name, domain = ((field or b"").decode() for field in fields[:2])
         if kind == SUBSCRIBER_QUERY_KIND and (user := self._find(name, domain)):
             names = {user, name, f"{name}@{domain}"}
-            flags = {"pbx": bool(names & self.pbx_accounts), "suspended": bool(names & self.suspended)}
+            flags = {"pbx": bool(names & self.pbx_accounts), "suspended": self.is_suspended(name, domain)}
             password = self.passwords[user].encode()
             return [[name.encode(), fields[1], password, None, None, None, None, *encode_user_flags(flags)]]
         if kind == ALIAS_QUERY_KIND and (alias_target := self.aliases.get(f"sip:{name}@{domain}")):
             user, _, host = alias_target.removeprefix("sip:").partition("@")
             return [[name.encode(), domain.encode(), user.encode(), host.encode()]]
         return []
+
+    def is_suspended(self, name: str, domain: str) -> bool:
+        """Return True if a user or the user's tenant is suspended."""
+        names = {self._find(name, domain), name, f"{name}@{domain}"}
+        return bool(names & self.suspended or self.tenants.get(domain, {}).get("suspended"))
 
     def run_directory_query(self, kind: int, fields: FieldValues, pending: AsyncOperation, _timeout_s: float) -> None:
         """Look a name up or change a user's settings, and complete `pending` with the result at once."""
@@ -73,7 +91,9 @@ class FakeUsers:
     def _read_record(self, kind: bytes | None, name: str, domain: str) -> dict[str, str]:
         if kind == USER_RECORD:
             return self._find_users(name, domain)
-        return self._find_aliases(name) if kind == ALIAS_RECORD else self._find_numbers(name)
+        if kind == TENANT_RECORD:
+            return {each: _encode_tenant(**fields) for each, fields in self.tenants.items()}
+        return self._find_aliases(name) if kind == ALIAS_RECORD else self._find_profiles(name)
 
     def _find(self, name: str, domain: str) -> str | None:
         """Return the key of a user in `passwords`. An empty domain matches any."""
@@ -96,6 +116,12 @@ class FakeUsers:
         aliases = [alias for alias in self.aliases if alias.startswith(f"sip:{name}@")]
         return {alias.rpartition("@")[2]: self.aliases[alias].removeprefix("sip:") for alias in aliases}
 
+    def _find_profiles(self, name: str) -> dict[str, str]:
+        numbers = {} if is_public_number(name) else self._find_numbers(name)
+        numbers |= {x.rpartition("@")[2]: text for x, text in self.numbers.items() if x.startswith(f"{name}@")}
+        names = {x.rpartition("@")[2]: text for x, text in self.display_names.items() if x.startswith(f"{name}@")}
+        return {each: Profile(numbers.get(each, ""), names.get(each, "")).encode() for each in numbers | names}
+
     def _find_numbers(self, name: str) -> dict[str, str]:
         return {
             owner.rpartition("@")[2]: number
@@ -109,3 +135,7 @@ class FakeUsers:
         stored = merge_settings(self._read_settings(name, domain), orjson.loads(changes))
         self.settings[self._settings_key(name, domain)] = decode_settings(stored)
         return [[(stored or "").encode()]]
+
+
+def _encode_tenant(name: str = "", number: str = "", suspended: bool = False, settings: Any = None) -> str:
+    return TenantRecord(name, number, suspended, merge_settings("", settings or {}) or "").encode()

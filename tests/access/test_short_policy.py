@@ -56,6 +56,35 @@ def test_extension_without_a_number_still_calls(site):
     assert list_callers(site.carrier) == {"100"}
 
 
+def test_extension_without_a_number_presents_the_main_number_also_in_diversion(site):
+    site.kit.users.aliases.clear()
+    site.kit.users.tenants["example.com"] = {"number": "+4930555000"}
+    assert reaches(site.desk, "112", site.carrier)
+    assert list_callers(site.carrier) == {"+4930555000"}
+    assert site.desk.register() == 200
+    site.desk.status, site.desk.response_contact = 302, f"sip:{LANDLINE}@example.com"
+    site.spare.dial("sip:100@example.com")
+    assert read_header(site.carrier, "Diversion")[0].startswith("<sip:+4930555000@example.com>")
+
+
+def test_chosen_number_replaces_a_name_that_is_a_public_number_only_outside_the_tenant(site):
+    site.kit.users.numbers[f"{ANN}@example.com"] = "+4930555777"
+    site.ann.dial(LANDLINE)
+    site.ann.dial(BOB)
+    assert (list_callers(site.carrier), list_callers(site.bob)) == ({"+4930555777"}, {ANN})
+
+
+def test_stored_name_is_presented_as_text_unless_the_call_is_withheld(site):
+    site.kit.users.display_names["100@example.com"] = 'Zoë "Z" Smith'
+    name = r'"Zoë \"Z\" Smith"'
+    site.desk.dial(BOB)
+    assert read_header(site.bob, "From") == [f"{name} <sip:100@example.com>"]
+    site.desk.dial("112")
+    assert read_header(site.carrier, "P-Asserted-Identity") == [f"{name} <sip:{DESK}@example.com>"]
+    site.desk.dial(BOB, "Privacy: id")
+    assert read_header(site.bob, "From") == [f'"Anonymous" <{ANONYMOUS}>']
+
+
 def test_carrier_gets_the_public_number_of_a_transferor(site):
     assert site.desk.register() == 200
     site.spare.dial(DESK, "Allow: INVITE, ACK, BYE")

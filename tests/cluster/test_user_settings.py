@@ -65,6 +65,14 @@ def test_change_is_in_effect_on_both_nodes_when_it_returns_and_reaches_a_node_th
     assert on_both() == '{"channels":4}'
     ask(first, "*5")
     assert on_both() == '{"channels":5}'
+    assert run(first, "tenant", "add", "example.com") == run(first, "tenant", "set", "example.com", "pin=12") == ""
+    assert on_both() == '{"channels":5,"pin":"12"}'
+    assert run(first, "tenant", "suspend", "example.com") == ""
+    assert (ask(second, "*"), ask(first, "*")) == ("403", "403")
+    assert (
+        PENDING_HEADER
+        not in api.request("PUT", "tenants/example.com", {"suspended": False, "settings": {"pin": None}}).headers
+    )
     second.kill_all_processes()
     assert ask(first, "*6") == ALICE + ' {"channels":6}'
     second.start()

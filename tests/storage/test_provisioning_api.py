@@ -17,31 +17,20 @@ from urllib.parse import quote
 
 import pytest
 
-from loadtests.machine.ports import find_free_port
-from loadtests.nodes.api_client import API_BEARER_TOKEN, ApiClient, ApiResponse, build_control_section_toml
+from loadtests.nodes.api_client import API_BEARER_TOKEN, ApiClient
 from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_and_build_settings
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
-from loadtests.nodes.warm_start import shared_fork_server
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from sipherd.cli.command_line import run_command
 from tests.storage.conftest import by_default_on, only_on
+from tests.support.servers.api_node import SECRET, assert_problem, start_api_node
 from workers.storage.setup import create_tables
 
-SECRET = "very secret"
 ALICE = "users/alice@example.com"
 GATEWAY = {"address": "sip:127.0.0.1:9"}
 StartNode = Callable[..., tuple[ApiClient, StorageNode]]
-
-
-def start_api_node(node: StorageNode, urls: list[str], more: str = "") -> ApiClient:
-    shared_fork_server().preload_module("workers.control.api.endpoint")
-    api = ApiClient(find_free_port())
-    node.configure(f"urls = {urls!r}\nlist_bytes = 4096", build_control_section_toml(api.port) + more)
-    node.start()
-    wait_for(api.is_up)
-    return api
 
 
 @pytest.fixture
@@ -73,14 +62,6 @@ def shared(tmp_path_factory) -> Iterator[tuple[ApiClient, StorageNode, Path]]:
 def dump(file: Path) -> list[str]:
     with closing(sqlite3.connect(file)) as database:
         return list(database.iterdump())
-
-
-def assert_problem(reply: ApiResponse, status: int, field: str = "") -> None:
-    assert reply.status == reply.body["status"] == status, reply
-    assert reply.headers["Content-Type"] == "application/problem+json"
-    assert [error["field"] for error in reply.body["errors"]] == ([field] if field else [])
-    assert field in reply.body["detail"]
-    assert SECRET not in str(reply.body)
 
 
 def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):

@@ -302,7 +302,7 @@ class JsonRpcServer:
             return self.commands.call_as(operator, method, params, pending)
         from workers.control.api.peers import ClusterProvisioner  # imports SQLAlchemy
 
-        return ClusterProvisioner(self._process_context, self.commands).on_request(params, operator.is_peer, pending)
+        return ClusterProvisioner(self._process_context, self.commands).on_request(params, operator, pending)
 
 
 def _is_request(request: Any) -> bool:

@@ -150,8 +150,9 @@ class RoutingScript:
 
     @property
     def uses_user_directory(self) -> bool:
-        """True if the script declares user settings, or may look users up."""
-        return self._references_any_api_method("find_user", "find_public_number") or self.settings_schema is not None
+        """True if the script declares user settings, or may use `find_user` or a user's stored data."""
+        names = "find_user", "find_public_number", "display_name", "number", "tenant"
+        return self._references_any_api_method(*names) or self.settings_schema is not None
 
     def _references_any_api_method(self, *methods: str) -> bool:
         return not self.referenced_identifiers.isdisjoint(methods)

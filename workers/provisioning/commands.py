@@ -1,11 +1,10 @@
-"""The `sipherd db` commands that change users, aliases and routes, and tell the running server about it."""
+"""The `sipherd db` commands that import tenants, users, aliases and routes, and tell the running server about it."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from itertools import islice
+from collections.abc import Callable
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -16,13 +15,12 @@ from workers.provisioning.route_csv import RouteImport
 from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_stores import RouteStore
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
-from workers.runtime.revoked_bindings import aors_of
 from workers.settings.sections import Config
 from workers.storage.setup import filter_writable_database_urls
 from workers.storage.subscribers import SubscriberWriteResult
 
-_MAX_USERS_BEFORE_FULL_CACHE_FLUSH: Final = 20
-_MAX_USERS_CONFIRMED: Final = 50
+RECORDS_PER_MESSAGE: Final = 2_000  # a message must fit into a line of the control socket
+_MAX_RECORDS_CONFIRMED: Final = 50
 _MAX_ROUTES_CONFIRMED: Final = 5
 
 ImportT = TypeVar("ImportT")
@@ -36,14 +34,37 @@ def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[
     records = _parse_file(file, parse)
     for warning in records.warnings():
         warn(warning)
-    with _changing(config, send) as changes:
+    committed: list[CommittedChange] = []
+    try:
         for url in filter_writable_database_urls(config.storage.sql_urls):
-            database = f"database {config.storage.urls.index(url)}"
+            database, changes = f"database {config.storage.urls.index(url)}", ChangedRecords()
             try:
                 counts = records.write_to_database(url, changes)
             except SipherdError as error:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
+            committed.append(CommittedChange.from_changes(changes))
             print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+    finally:
+        if committed:  # even if a later database has failed
+            _apply_import(config, send, committed[0])
+
+
+def _apply_import(config: Config, send: CommandSender, change: CommittedChange) -> None:
+    """Have this node's server apply all of an import, and the peers confirm a sample of it.
+
+    Rows are replicated in no particular order, so a sample shows whether a large import has arrived.
+    """
+    portions = (each.model_copy(update={"is_bulk": True}) for each in change.split(RECORDS_PER_MESSAGE))
+    lists = {name: value[:_MAX_RECORDS_CONFIRMED] for name, value in change if isinstance(value, list)}
+    sample = change.model_copy(update=lists | {"edits": []})
+    is_clustered = config.cluster.is_clustering_enabled
+    for portion in chain(portions, [sample] if is_clustered and change.edits else []):
+        if (response := send(config, APPLY_PROVISIONING_METHOD, portion.model_dump())) is None:
+            if is_clustered:
+                warn("not yet in effect on the other nodes, because this node's server is not running")
+            return
+        if "error" in response:
+            raise SipherdError(f"the import is stored, but not yet in effect: {response['error']['message']}")
 
 
 def import_routes(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], RouteImport]) -> None:
@@ -81,26 +102,3 @@ def _parse_file(file: str, parse: Callable[[bytes], ImportT]) -> ImportT:
 def warn(warning: str) -> None:
     """Print a warning of the command line."""
     print(f"sipherd: warning: {warning}.", file=sys.stderr)
-
-
-@contextmanager
-def _changing(config: Config, send: CommandSender) -> Iterator[ChangedRecords]:
-    """Collect committed changes and pass them to the server if it runs, even if a later database is unreachable."""
-    changes = ChangedRecords()
-    try:
-        yield changes
-    finally:
-        changed = changes.changed_users_and_aliases
-        drops = [{"user": name, "realm": domain} for name, domain in changed]
-        for params in drops if len(drops) <= _MAX_USERS_BEFORE_FULL_CACHE_FLUSH else [{}]:
-            send(config, "auth_drop", params)
-        for aor in aors_of(changes.released_addresses, config):
-            send(config, "ul_rm", {"table_name": "location", "aor": aor})
-        is_clustered = config.cluster.is_clustering_enabled
-        if changes.revoked_addresses or (drops and is_clustered):
-            # Rows are replicated in no particular order, so a sample shows whether a large import has arrived.
-            sample = CommittedChange(
-                changed=[*islice(changed, _MAX_USERS_CONFIRMED)], revoked=sorted(changes.revoked_addresses)
-            )
-            if send(config, APPLY_PROVISIONING_METHOD, sample.model_dump()) is None and is_clustered:
-                warn("not yet in effect on the other nodes, because this node's server is not running")

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 import orjson
 from pydantic import BaseModel
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection
 
+from proxy.storage import schema
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
-from workers.provisioning.store import ChangedRecords
+from workers.provisioning.store import AccountEdit, ChangedRecords
+from workers.provisioning.tenant_store import TenantStore
 from workers.provisioning.user_stores import AliasStore
 from workers.settings.sections import Config
 from workers.storage import subscribers
+from workers.storage.aliases import column_text, has_table
 from workers.storage.directory_rows import settings_text
 from workers.storage.query_handlers import read_user_flags
 from workers.storage.trunk_rows import read_trunk_lists
@@ -25,6 +28,13 @@ _CREDENTIAL_COLUMNS: Final = ("password", "ha1", "ha1_sha256")
 _Address = tuple[str, str]
 
 
+class Checksums(NamedTuple):
+    """Checksums of changed records, which are the same in each database that has the change."""
+
+    checksum: str = ""  # without the users' profiles, so that a peer of release 1.4 can compare it
+    profile_checksum: str = ""
+
+
 class CommittedChange(BaseModel):
     """`ChangedRecords` as JSON. Unknown fields are ignored, so later versions can add some."""
 
@@ -33,9 +43,13 @@ class CommittedChange(BaseModel):
     released: list[_Address] = []
     revoked: list[_Address] = []
     to_hang_up: list[_Address] = []
+    tenants: list[str] = []
+    edits: list[AccountEdit] = []  # only for the node that audits them
     table: str = ""
     record_ids: list[str] = []  # in that table
-    checksum: str = ""  # of the records in the database that was written
+    checksum: str = ""  # this and the next: of the records in the database that was written
+    profile_checksum: str = ""
+    is_bulk: bool = False  # a part of a large import, which the peers find by themselves
 
     @classmethod
     def from_changes(cls, changes: ChangedRecords) -> CommittedChange:
@@ -46,6 +60,8 @@ class CommittedChange(BaseModel):
             released=sorted(changes.released_addresses),
             revoked=sorted(changes.revoked_addresses),
             to_hang_up=sorted(changes.addresses_to_hang_up),
+            tenants=sorted(changes.tenants),
+            edits=sorted(changes.edits),
             table=changes.table,
             record_ids=sorted(changes.record_ids) if changes.table else [],
         )
@@ -54,20 +70,23 @@ class CommittedChange(BaseModel):
         """Return the changes in the form in which a server applies them."""
         addresses = map(set, (self.changed, self.removed, self.released, self.revoked, self.to_hang_up))
         changed, removed, released, revoked, to_hang_up = addresses
-        return ChangedRecords(changed, removed, released, revoked, to_hang_up, self.table, set(self.record_ids))
+        others = self.table, set(self.record_ids), set(self.tenants), set(self.edits)
+        return ChangedRecords(changed, removed, released, revoked, to_hang_up, *others)
 
-    def split(self) -> Iterator[CommittedChange]:
-        """Yield portions that are small enough for a peer. Those that release addresses or end calls come last."""
-        for names in (("changed", "removed", "record_ids"), ("released", "revoked"), ("to_hang_up",)):
+    def split(self, size: int = _RECORDS_PER_PORTION) -> Iterator[CommittedChange]:
+        """Yield portions with at most `size` items per list. Those that release addresses or end calls come last."""
+        first = "changed", "removed", "tenants", "record_ids", "edits"
+        for names in (first, ("released", "revoked"), ("to_hang_up",)):
             lists = {name: getattr(self, name) for name in names}
-            for start in range(0, max(map(len, lists.values())), _RECORDS_PER_PORTION):
-                fields = {name: items[start : start + _RECORDS_PER_PORTION] for name, items in lists.items()}
+            for start in range(0, max(map(len, lists.values())), size):
+                fields = {name: items[start : start + size] for name, items in lists.items()}
                 yield CommittedChange(**fields, table=self.table if fields.get("record_ids") else "")
 
-    def compute_checksum(self, connection: Connection, config: Config) -> str:
-        """Return a checksum of the changed records that is the same in each database that has the change."""
+    def compute_checksums(self, connection: Connection, config: Config) -> Checksums:
+        """Return the checksums of the changed records in a database."""
         records: list[object] = []
-        has_aliases = bool(self.changed or self.removed) and inspect(connection).has_table(AliasStore.table_name)
+        profiles = []
+        has_aliases = bool(self.changed or self.removed) and has_table(connection, schema.dbaliases_table)
         for name, domain in (*self.changed, *self.removed):
             if (row := subscribers.find_user(connection, name, domain)) is not None:
                 records += [name, read_user_flags(row), *(str(row.get(each) or "") for each in _CREDENTIAL_COLUMNS)]
@@ -75,9 +94,15 @@ class CommittedChange(BaseModel):
                     records.append(settings)
                 if any((lists := read_trunk_lists(row)).values()):
                     records.append(lists)
+                profiles += [column_text(row.get(each)) for each in ("display_name", "public_number")]
             if has_aliases:
                 records.append(AliasStore(connection, config, ChangedRecords()).get(f"{name}@{domain}"))
+        records += map(TenantStore(connection, config, ChangedRecords()).get, self.tenants)
         for resource in API_RESOURCES_BY_NAME.values():
             if resource.store_class.table_name == self.table:
                 records += map(resource.store_class(connection, config, ChangedRecords()).get, self.record_ids)
-        return blake2b(orjson.dumps(records), digest_size=16).hexdigest()
+        return Checksums(*(blake2b(orjson.dumps(each), digest_size=16).hexdigest() for each in (records, profiles)))
+
+    def has_checksums(self, found: Checksums) -> bool:
+        """Return True if a database with these checksums has the change."""
+        return found.checksum == self.checksum and self.profile_checksum in ("", found.profile_checksum)

@@ -9,6 +9,7 @@ import unicodedata
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Connection, select
@@ -16,14 +17,16 @@ from sqlalchemy import Connection, select
 from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
+from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.damaged_cells import check_name, without_null
 from workers.provisioning.models import HOST_REGEX
+from workers.provisioning.problems import ApiProblem
 from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
-from workers.provisioning.store import ChangedRecords
+from workers.provisioning.store import ApiWriteOperation, BodyT, ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress
-from workers.storage.setup import run_in_db_transaction
+from workers.storage.setup import open_database, report_database_errors, run_in_db_transaction
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
     SubscriberWriteResult,
@@ -102,7 +105,7 @@ class CsvImport(ABC):
         for warning, lines in self._line_numbers_by_warning.items():
             more_lines = f" and {len(lines) - 1:,} more" if lines[1:] else ""
             warnings.append(f"line {lines[0]}{more_lines}: {warning}")
-        counts = Counter(domain for _, domain in self._line_number_by_address if domain)
+        counts = Counter(domain for name, domain in self._line_number_by_address if name and domain)
         unserved = [item for item in counts if not self._served_domains.is_local_host(item.encode())]
         warnings += [
             f"domain {item} is not served ({self.record_kind}: {counts[item]:,}); {subscribers.UNSERVED_DOMAIN_REMEDY}"
@@ -112,12 +115,36 @@ class CsvImport(ABC):
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    @abstractmethod
     def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
-        """Write all records in one transaction, add them to `changes`, and count the outcomes.
+        """Write all records in one transaction, add those that have changed to `changes`, and count the outcomes.
 
         If a record is rejected, raise a SipherdError with its line number.
         """
+        write = self._build_request()
+        write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
+        try:
+            with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+                added = write_records(connection, self._config, write, changes).created
+        except ApiProblem as problem:
+            line, _, field = problem.errors[0][0].partition(".")
+            prefix = "".join(f"{each}: " for each in (line, field) if each.startswith(("line", "settings")))
+            raise SipherdError(prefix + problem.errors[0][1]) from None
+        finally:
+            self._progress.clear()
+        edited = {edit.id for edit in changes.edits}
+        changes.changed_users_and_aliases = {x for x in changes.changed_users_and_aliases if "@".join(x) in edited}
+        changed = sum(entry.id in edited for entry in write.records_to_put) - added
+        counts = added, changed, len(write.records_to_put) - added - changed
+        return Counter(dict(zip(SubscriberWriteResult, counts, strict=True)))
+
+    @abstractmethod
+    def _build_request(self) -> WriteRequest:
+        """Return the write of all parsed rows."""
+
+    def _build_entry(self, address: UserAddress, body: BodyT) -> ApiWriteOperation[BodyT]:
+        """Return the write of one row, whose errors name its line."""
+        record_id = "@".join(address) if address[0] else address[1]
+        return ApiWriteOperation(record_id, body, (f"line {self._line_number_by_address[address]}",))
 
     @abstractmethod
     def _add_record(self, record: CsvRow) -> UserAddress:

@@ -16,6 +16,7 @@ from proxy.features.auth.trunk_values import parse_fixed_contact, parse_source_a
 from proxy.limits.bounds import MAX_FIXED_CONTACTS, MAX_PASSWORD_BYTES, MAX_SOURCE_ADDRESSES
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import validate_sip_uri
+from workers.storage.directory_rows import MAX_DISPLAY_NAME_CHARS
 from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_listener
 
 MAX_RECORDS_PER_BATCH_REQUEST: Final = 1_000
@@ -49,7 +50,8 @@ RouteId = Annotated[str, Field(pattern=f"^{_ROUTE_GROUP_REGEX}/{_ROUTE_PREFIX_RE
 # MySQL drops trailing spaces from CHAR columns, and the server strips them when it loads a row.
 PrintableText = Annotated[str, Field(pattern=_PRINTABLE_REGEX), AfterValidator(str.strip)]
 
-
+DisplayName = Annotated[PrintableText, Field(max_length=MAX_DISPLAY_NAME_CHARS)]
+NumberText = Annotated[str, Field(pattern=r"^[-+0-9 ()./]*$", max_length=32)]
 SourceAddressText = Annotated[str, Field(max_length=64), AfterValidator(lambda text: str(parse_source_address(text)))]
 FixedContactText = Annotated[str, Field(max_length=255), AfterValidator(parse_fixed_contact)]
 
@@ -84,7 +86,7 @@ class RequestBody(BaseModel):
 
 
 class User(RequestBody):
-    """A subscriber. A new one needs `password` or `ha1`, unless it has `addresses` or `contacts`."""
+    """A subscriber. A new one needs `password` or `ha1`, unless it has `no_password`, `addresses` or `contacts`."""
 
     password: Annotated[str, Field(min_length=1, max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
         default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
@@ -95,6 +97,15 @@ class User(RequestBody):
         default_factory=str, json_schema_extra={"writeOnly": True}
     )
     """The MD5 hash of `username:realm:password`, instead of `password`."""
+
+    no_password: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """The user has no password, so that no phone can authenticate as it. This suits a ring group."""
+
+    display_name: DisplayName = Field(default_factory=str, examples=["Alice Smith"])
+    """The name that is shown for the user. If omitted, it is kept."""
+
+    number: NumberText = Field(default_factory=str, examples=["+12125550100"])
+    """The public number that the user presents. It is added as an alias. If empty, the first one is presented."""
 
     suspended: bool = Field(default_factory=bool)
     """A suspended user can neither register nor call, except for emergency calls. If omitted, it is kept."""
@@ -113,13 +124,32 @@ class User(RequestBody):
     """The SIP URIs of the user's PBX and its spares, which need not register. If omitted, they are kept."""
 
     settings: dict[str, Any] = Field(default_factory=dict)
-    """Values of the settings that the policy declares. Those omitted are kept, and null restores a default."""
+    """Values of the settings that the policy declares. Those omitted are kept, and null removes one."""
 
     end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
     """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 
     force: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
     """Accept a public number that another tenant has. A carrier's calls to it then reach neither user."""
+
+
+class Tenant(RequestBody):
+    """The customer to whom the users of a domain belong. Omitted fields are kept. A new one's domain becomes served."""
+
+    name: DisplayName = Field(default_factory=str, examples=["Acme Inc."])
+    """The customer's name."""
+
+    number: NumberText = Field(default_factory=str, examples=["+12125550100"])
+    """The main number, which users without a public number present. To receive its calls, give it to a user."""
+
+    suspended: bool = Field(default_factory=bool)
+    """All users of a suspended tenant are treated as suspended. Each user's own state is kept."""
+
+    settings: dict[str, Any] = Field(default_factory=dict)
+    """The values that the users inherit, unless they have their own. Those omitted are kept, and null removes one."""
+
+    end_calls: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
+    """End the current calls of all users, except for emergency calls. Needs `[dialog] enabled`."""
 
 
 class Alias(RequestBody):

@@ -12,6 +12,7 @@ from workers.provisioning import models
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST, RequestBody
 from workers.provisioning.store import ProvisioningRecordStore
 from workers.provisioning.table_stores import AddressStore, DomainStore, GatewayStore, RouteStore
+from workers.provisioning.tenant_store import TenantStore
 from workers.provisioning.user_stores import AliasStore, UserStore
 
 
@@ -65,6 +66,14 @@ class ApiResource:
 
 
 _API_RESOURCE_DEFINITIONS: Final = (
+    ApiResource(
+        "tenants",
+        "tenant",
+        TenantStore,
+        models.Tenant,
+        models.DomainId,
+        (PathParameter("domain", models.DomainId, "The tenant's domain", "acme.example"),),
+    ),
     ApiResource(
         "users",
         "user",

@@ -12,9 +12,9 @@ import orjson
 from proxy.errors import SipherdError
 from proxy.features.auth.user_settings import InvalidSettings, SettingProblem, SettingsSchema, SettingValues
 from workers.policy.policy_script import load_policy
+from workers.provisioning.account_fields import NO_SETTINGS_TEXT
 from workers.settings.sections import Config
 
-NO_SETTINGS_TEXT: Final = "the policy declares no settings: decorate a pydantic model with @sipherd.user_settings"
 _ROUND_THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.000")
 
 
@@ -44,19 +44,21 @@ def parse_setting(schema: SettingsSchema, name: str, text: str) -> Any:
     return value
 
 
-def parse_assignments(schema: SettingsSchema, stored: str, assignments: Sequence[str]) -> SettingValues:
+def parse_assignments(
+    schema: SettingsSchema, stored: str, assignments: Sequence[str], inherited: str = ""
+) -> SettingValues:
     """Return the changes that arguments such as `channels=5` or `forward.busy=+49…` make to stored settings."""
     changes: SettingValues = {}
     for assignment in assignments:
         path, equals_sign, text = assignment.partition("=")
         name, dot, key = path.partition(".")
         if not (name and equals_sign) or (dot and not key):
-            raise SipherdError(f"{path!r} is not an assignment: write NAME=VALUE, or NAME= to restore the default")
+            raise SipherdError(f"{path!r} is not an assignment: write NAME=VALUE, or NAME= to remove the value")
         if not dot or name not in schema.field_names:
             changes[name] = parse_setting(schema, name, text)
             continue
         current = changes.get(name) if name in changes else schema.load(stored).valid_values.get(name)
-        default = schema.read_default(name)
+        default = schema.load(inherited).valid_values.get(name, schema.read_default(name))
         entries = default if current is None else current
         others = {each: value for each, value in entries.items() if each != key} if isinstance(entries, dict) else {}
         candidates = [others | {key: value} for value in _readings(text)] if text.strip() else [others]

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
-from proxy.features.auth.user_settings import SettingsSchema
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
 
 RecordJson = dict[str, Any]  # a record as the API returns it
+# Takes the stored settings, the changes and the tenant's settings, and may raise InvalidSettings.
+SettingsCheck = Callable[[str, Mapping[str, Any], str], None]
+ProgressCallback = Callable[[int, int], None]  # takes the number of records written, and their total
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
@@ -37,6 +39,14 @@ class RecordPage(NamedTuple):
     next: str | None
 
 
+class AccountEdit(NamedTuple):
+    """A change of a tenant, user or alias, for the audit log. It has no values, because they may be secret."""
+
+    action: str  # such as "add user"
+    id: str
+    fields: tuple[str, ...] = ()
+
+
 @dataclass
 class ChangedRecords:
     """The records that a write has changed, so that the running server can update its caches."""
@@ -50,6 +60,8 @@ class ChangedRecords:
     addresses_to_hang_up: set[tuple[str, str]] = field(default_factory=set)
     table: str = ""  # a table that the server keeps in memory as a whole
     record_ids: set[str] = field(default_factory=set)  # those that an API request has named
+    tenants: set[str] = field(default_factory=set)  # their domains
+    edits: set[AccountEdit] = field(default_factory=set)  # empty if all accounts were as requested already
 
 
 class ProvisioningRecordStore(ABC, Generic[BodyT]):
@@ -60,7 +72,8 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
     """
 
     table_name: ClassVar[str]
-    settings_schema: SettingsSchema | None = None  # the policy's model; set it before users are put with settings
+    check_settings: SettingsCheck | None = None  # None if the policy declares no settings
+    on_progress: ProgressCallback | None = None
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         self.connection = connection

@@ -5,41 +5,63 @@ searching and sorting are done in SQL instead of in memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from http import HTTPStatus
+from functools import partial
 from typing import Any, Final
 
+from pydantic import Field
 from sqlalchemy import ColumnElement, Connection, RowMapping, Select, and_, delete, insert, or_, select, update
 
 from proxy.errors import SipherdError
+from proxy.features.auth.directory_records import TenantRecord, is_public_number
 from proxy.features.auth.user_queries import USER_FLAGS
-from proxy.features.auth.user_settings import InvalidSettings, decode_settings
+from proxy.features.auth.user_settings import decode_settings
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
+from workers.provisioning.account_fields import change_settings, parse_public_number, require_dialog_tracking
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.public_numbers import TAKEN_NUMBER_REMEDY, find_taken_number
-from workers.provisioning.settings_text import NO_SETTINGS_TEXT
-from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
+from workers.provisioning.store import (
+    AccountEdit,
+    ApiWriteOperation,
+    ChangedRecords,
+    ProvisioningRecordStore,
+    RecordJson,
+    RecordPage,
+)
+from workers.provisioning.tenant_store import read_tenant
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import (
     UserAddress,
     address_in_row,
     aliases_of,
+    column_text,
     is_same_address,
     owned_by,
     read_rows_by_name,
 )
-from workers.storage.directory_rows import MissingSettingsColumn, settings_text, write_settings
+from workers.storage.directory_rows import choose_public_number, read_display_name, settings_text
+from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, read_user_flags
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
-from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, write_trunk_lists
+from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, require_unique_addresses
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
 _subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c, schema.dbaliases_table.c)
 
+_SQL_TYPE_BY_COLUMN: Final = {"display_name": "VARCHAR(64)", "public_number": "VARCHAR(64)"} | dict.fromkeys(
+    USER_FLAGS, "SMALLINT"
+)
+
 Row = Mapping[Any, Any]
+
+
+class ImportedUser(User):
+    """A user in a CSV file, which may have the hashes of all algorithms."""
+
+    hashes: dict[str, str] = Field(default_factory=dict)  # by column
 
 
 def _canonical_user(record_id: str, config: Config) -> str:
@@ -104,6 +126,12 @@ class UserStore(ProvisioningRecordStore[User]):
     table_name = "subscriber"
     normalize_record_id = staticmethod(_canonical_user)
 
+    def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
+        super().__init__(connection, config, changed_records)
+        self._tenant_by_domain: dict[str, TenantRecord] = {}
+        self._users_with_new_addresses: set[UserAddress] = set()
+        self._revoked_users: list[UserAddress] = []
+
     def get(self, record_id: str) -> RecordJson | None:
         """Return a user without its credentials."""
         row = subscribers.find_user(self.connection, *_split_user_id(record_id))
@@ -117,64 +145,102 @@ class UserStore(ProvisioningRecordStore[User]):
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
         """Create the given users, or change existing ones. Return how many were created."""
         users, auth = [self._build_user_write(entry) for entry in entries], self.config.auth
-        for user in subscribers.list_revoked_users(self.connection, users, auth):
-            self.changed_records.revoked_addresses.update([user], aliases_of(self.connection, user))
+        edit_row = partial(self._edit_row, entries)
         try:
-            outcomes = subscribers.write_users(self.connection, users, auth.calculate_ha1, use_domain=auth.use_domain)
+            outcomes = subscribers.write_users(
+                self.connection, users, auth.calculate_ha1, self.on_progress, auth.use_domain, edit_row
+            )
+            if self._users_with_new_addresses:
+                require_unique_addresses(self.connection, self._users_with_new_addresses)
         except InvalidSubscriberError as error:
             problem = make_invalid_value_error if error.field == "password" else make_http_409_error
             raise problem((*entries[error.position_in_batch].location_in_batch, error.field), str(error)) from None
-        results = zip(entries, outcomes, strict=True)
-        _reject_taken_numbers(
-            self.connection, (each for each, result in results if result == SubscriberWriteResult.ADDED)
-        )
-        self.changed_records.changed_users_and_aliases.update((user.name, user.domain) for user in users)
-        for entry in entries:
-            self._apply_flags(entry)
-        self._apply_trunk_lists({_split_user_id(entry.id): entry for entry in entries})
-        self._apply_settings({_split_user_id(entry.id): entry for entry in entries if entry.body.settings})
-        return outcomes.count(SubscriberWriteResult.ADDED)
-
-    def _apply_trunk_lists(self, entries: Mapping[UserAddress, ApiWriteOperation[User]]) -> None:
-        lists = {
-            user: given
-            for user, entry in entries.items()
-            if (given := entry.body.model_dump(include=set(TRUNK_COLUMNS), exclude_unset=True))
-        }
-        try:
-            write_trunk_lists(self.connection, lists)
         except TrunkConflict as error:
-            raise make_http_409_error((*entries[error.user].location_in_batch, error.column), str(error)) from None
+            entry = next(each for each in entries if _split_user_id(each.id) == error.user)
+            raise make_http_409_error((*entry.location_in_batch, "addresses"), str(error)) from None
+        added = [each for each, result in zip(entries, outcomes, strict=True) if result == SubscriberWriteResult.ADDED]
+        _reject_taken_numbers(self.connection, added)
+        self._add_numbers(entries)
+        self._note_effects(entries)
+        return len(added)
 
-    def _apply_settings(self, entries: Mapping[UserAddress, ApiWriteOperation[User]]) -> None:
-        location: FieldPath = ()
+    def _edit_row(self, entries: Sequence[ApiWriteOperation[User]], index: int, row: Row, credentials: Row) -> Row:
+        """Return the columns that change besides the credentials, and note the edit."""
+        entry = entries[index]
+        user, location, is_new = _split_user_id(entry.id), entry.location_in_batch, row["id"] is None
+        values = self._compute_columns(entry, row)
+        fields = ["password"] if any(credentials.values()) or (credentials and not is_new) else []
+        fields += [column.removeprefix("public_") for column in values]
+        if entry.body.settings:
+            stored, inherited = settings_text(row.get("settings")), self._get_tenant(user[1]).settings
+            settings, changed = change_settings(self.check_settings, stored, entry.body.settings, inherited, location)
+            values |= {"settings": settings} if changed else {}
+            fields += changed
+        if column := next((each for each in values if each not in row), None):
+            reason = subscribers.describe_missing_column(column, _SQL_TYPE_BY_COLUMN.get(column, "TEXT"))
+            raise make_http_409_error((*location, column.removeprefix("public_")), reason)
+        if values.get("addresses"):
+            self._users_with_new_addresses.add(user)
+        if credentials and not is_new:
+            old, new = (compute_fingerprint(each, self.config.auth) for each in (row, {**row, **credentials}))
+            self._revoked_users += [user] if is_password_revoked(old, new) else []
+        if is_new or fields:
+            self.changed_records.edits.add(AccountEdit("add user" if is_new else "change user", entry.id, (*fields,)))
+        return values
 
-        def check(user: UserAddress, stored: str) -> None:
-            nonlocal location
-            location = (*entries[user].location_in_batch, "settings")
-            if self.settings_schema is None:
-                raise make_http_409_error(location, NO_SETTINGS_TEXT)
-            self.settings_schema.check_changes(stored, entries[user].body.settings)
+    def _compute_columns(self, entry: ApiWriteOperation[User], row: Row) -> dict[str, Any]:
+        """Return the new values of those plain columns that a request changes. Empty ones are NULL."""
+        body, given = entry.body, entry.body.model_fields_set
+        values: dict[str, Any] = {}
+        for flag in given.intersection(USER_FLAGS):
+            if getattr(body, flag) != read_user_flags(row)[flag]:
+                values[flag] = 1 if getattr(body, flag) else None
+        for column in given.intersection(TRUNK_COLUMNS):
+            if getattr(body, column) != read_trunk_lists(row)[column]:
+                values[column] = " ".join(getattr(body, column)) or None
+        if "display_name" in given and body.display_name != column_text(row.get("display_name")):
+            values["display_name"] = body.display_name or None
+        if "number" in given:
+            number = parse_public_number(body.number, self.config, entry.location_in_batch)
+            if number != column_text(row.get("public_number")):
+                values["public_number"] = number or None
+        return dict(sorted(values.items()))
 
+    def _add_numbers(self, entries: Sequence[ApiWriteOperation[User]]) -> None:
+        """Make each chosen number an alias of its user, unless it is the user's name."""
+        aliases: dict[str, ApiWriteOperation[Alias]] = {}
+        for entry in entries:
+            name, domain = _split_user_id(entry.id)
+            number = entry.body.number and parse_public_number(entry.body.number, self.config, entry.location_in_batch)
+            if number not in ("", name):
+                location = (*entry.location_in_batch, "number")
+                alias = ApiWriteOperation(f"{number}@{domain}", Alias(user=entry.id, force=entry.body.force), location)
+                if (first := aliases.setdefault(alias.id, alias)) is not alias:
+                    raise make_http_409_error(location, f"{number} belongs to {first.body.user}")
         try:
-            write_settings(self.connection, {user: entry.body.settings for user, entry in entries.items()}, check)
-        except InvalidSettings as error:
-            errors = [((*location, *problem.path), problem.reason) for problem in error.problems]
-            raise ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors) from None
-        except MissingSettingsColumn as error:
-            raise make_http_409_error(location, str(error)) from None
+            AliasStore(self.connection, self.config, self.changed_records).put([*aliases.values()])
+        except ApiProblem as problem:
+            field, reason = problem.errors[0]
+            raise make_http_409_error((field.removesuffix(".id"),), reason) from None
 
-    def _apply_flags(self, entry: ApiWriteOperation[User]) -> None:
-        user, body = _split_user_id(entry.id), entry.body
-        for flag, is_set in body.model_dump(include=set(USER_FLAGS), exclude_unset=True).items():
-            if not subscribers.set_user_flag(self.connection, user, flag, is_set) and is_set:
-                raise make_http_409_error((*entry.location_in_batch, flag), subscribers.describe_missing_column(flag))
-        if body.suspended:
-            self.changed_records.released_addresses.update([user], aliases_of(self.connection, user))
-        if body.end_calls:
-            if not self.config.dialog.enabled:
-                raise make_http_409_error((*entry.location_in_batch, "end_calls"), "needs [dialog] enabled")
-            self.changed_records.addresses_to_hang_up.update([user], aliases_of(self.connection, user))
+    def _note_effects(self, entries: Sequence[ApiWriteOperation[User]]) -> None:
+        """Note what the servers must do. That includes unchanged users, because a request may repeat a failed one."""
+        changes = self.changed_records
+        for user in self._revoked_users:
+            changes.revoked_addresses.update([user], aliases_of(self.connection, user))
+        for entry in entries:
+            user = _split_user_id(entry.id)
+            changes.changed_users_and_aliases.add(user)
+            if entry.body.suspended:
+                changes.released_addresses.update([user], aliases_of(self.connection, user))
+            if entry.body.end_calls:
+                require_dialog_tracking(self.config, entry.location_in_batch)
+                changes.addresses_to_hang_up.update([user], aliases_of(self.connection, user))
+
+    def _get_tenant(self, domain: str) -> TenantRecord:
+        if domain not in self._tenant_by_domain:
+            self._tenant_by_domain[domain] = read_tenant(self.connection, domain)
+        return self._tenant_by_domain[domain]
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete the user with the id `record_id`, and that user's aliases.
@@ -189,6 +255,8 @@ class UserStore(ProvisioningRecordStore[User]):
         if not addresses:
             return False
         self.changed_records.removed_users.add(user)
+        self.changed_records.edits.add(AccountEdit("remove user", record_id))
+        self.changed_records.edits.update(AccountEdit("remove alias", "@".join(each)) for each in addresses[1:])
         self.changed_records.changed_users_and_aliases.update(addresses)
         self.changed_records.released_addresses.update(addresses)
         return True
@@ -198,6 +266,12 @@ class UserStore(ProvisioningRecordStore[User]):
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
             raise make_invalid_value_error((*entry.location_in_batch, "ha1"), "give either password or ha1, not both")
+        if body.no_password:
+            if body.password or body.ha1:
+                raise make_invalid_value_error((*entry.location_in_batch, "no_password"), "excludes password and ha1")
+            return SubscriberUpdate(name, domain, dict.fromkeys(subscribers.CREDENTIAL_COLUMNS, ""))
+        if isinstance(body, ImportedUser) and body.hashes:
+            return SubscriberUpdate(name, domain, body.hashes)
         if not body.password:
             is_trunk = not body.model_fields_set.isdisjoint(TRUNK_COLUMNS)
             return SubscriberUpdate(name, domain, {"ha1": body.ha1.lower()} if body.ha1 else {}, is_trunk)
@@ -214,11 +288,16 @@ class UserStore(ProvisioningRecordStore[User]):
 
     def _render(self, row: Row) -> RecordJson:
         record_id = _format_user_id(row["username"], row["domain"])
-        is_plaintext = self.config.auth.calculate_ha1
+        user, is_plaintext = _split_user_id(record_id), self.config.auth.calculate_ha1
+        tenant, settings = self._get_tenant(user[1]), decode_settings(settings_text(row.get("settings")))
+        is_name_presented = is_public_number(user[0]) and not row.get("public_number")
+        aliases = [] if is_name_presented else aliases_of(self.connection, user)
         return {
             "id": record_id,
             "username": row["username"],
-            "domain": _split_user_id(record_id)[1],
+            "domain": user[1],
+            "display_name": read_display_name(row.get("display_name")),
+            "number": choose_public_number(user[0], row, (name for name, _ in aliases)),
             "algorithms": [
                 algorithm
                 for column, algorithm in DIGEST_ALGORITHM_BY_COLUMN.items()
@@ -226,7 +305,11 @@ class UserStore(ProvisioningRecordStore[User]):
             ],
             **read_user_flags(row),
             **read_trunk_lists(row),
-            "settings": decode_settings(settings_text(row.get("settings"))),
+            "settings": settings,
+            "inherited_settings": {
+                x: each for x, each in decode_settings(tenant.settings).items() if x not in settings
+            },
+            "tenant_suspended": tenant.is_suspended,
         }
 
 
@@ -266,6 +349,8 @@ class AliasStore(ProvisioningRecordStore[Alias]):
             self.changed_records.released_addresses.add(_split_user_id(record_id))
         ids = [row["id"] for row in self._matching_rows(record_id)]
         self.connection.execute(delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids)))
+        self.changed_records.edits.add(AccountEdit("remove alias", record_id))
+        self._withdraw_number(_split_user_id(record["user"]), _split_user_id(record_id)[0])
         return True
 
     def _put_chunk(self, entries: Sequence[ApiWriteOperation[Alias]]) -> int:
@@ -285,17 +370,28 @@ class AliasStore(ProvisioningRecordStore[Alias]):
             if reason := self._find_conflict(entry, owner, users.get(alias[0].casefold(), []), bool(similar)):
                 raise make_http_409_error((*entry.location_in_batch, "id"), reason)
             written.append(entry)
+            self.changed_records.edits.add(AccountEdit("change alias" if rows else "add alias", entry.id, ("user",)))
             values = {"username": owner[0], "domain": owner[1]}
             if rows:
                 is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
                 self.connection.execute(update(schema.dbaliases_table).where(is_existing_row), values)
                 self.changed_records.released_addresses.add(alias)
+                self._withdraw_number(address_in_row(rows[0]), alias[0])
             else:
                 new_rows.append(values | {"alias_username": alias[0], "alias_domain": alias[1]})
         if new_rows:
             self.connection.execute(insert(schema.dbaliases_table), new_rows)
         _reject_taken_numbers(self.connection, written)
         return len(new_rows)
+
+    def _withdraw_number(self, user: UserAddress, number: str) -> None:
+        """Stop presenting a number that a user has lost."""
+        row = subscribers.find_user(self.connection, *user)
+        if row is not None and row.get("public_number") == number:
+            statement = update(schema.subscriber_table).where(_subscriber_table_columns.id == row["id"])
+            self.connection.execute(statement, {"public_number": None})
+            self.changed_records.changed_users_and_aliases.add(user)
+            self.changed_records.edits.add(AccountEdit("change user", "@".join(user), ("number",)))
 
     def _find_conflict(
         self, entry: ApiWriteOperation[Alias], owner: UserAddress, users: list[RowMapping], may_exist: bool

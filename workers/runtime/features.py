@@ -98,6 +98,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     has_stored_users = Authentication in worker.features and script.find_password is None
     if not (script.uses_user_directory or (script.has_default_checks and has_stored_users)):
         worker.features[UserDirectory] = None
+    if (directory := worker.features.get(UserDirectory)) is not None:
+        directory.is_read_by_policy = script.uses_user_directory
     schema = script.settings_schema
     worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)
     trusted = worker.features[GatewayAndTrustedAddresses]

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
+from functools import cache
+from typing import Any, Final
 
-from sqlalchemy import Column, ColumnElement, Connection, RowMapping, and_, inspect, select
+from sqlalchemy import Column, ColumnElement, Connection, RowMapping, Select, Table, and_, bindparam, inspect, select
 
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
-from workers.storage.query_handlers import domain_sql_condition
+from workers.storage.query_handlers import build_domain_condition, domain_patterns, domain_sql_condition
 from workers.storage.row_writer import split_into_write_chunks
 
 UserAddress = tuple[str, str]  # name and normalized domain
 
 _columns = schema.dbaliases_table.c
+_ALIASES_OF_USER: Final = (
+    select(schema.dbaliases_table)
+    .where(_columns.username == bindparam("name"), build_domain_condition(_columns.domain))
+    .order_by(_columns.id)
+)
 
 
 def column_text(value: Any) -> str:
@@ -30,17 +36,34 @@ def address_in_row(row: RowMapping, prefix: str = "") -> UserAddress:
     return column_text(row[f"{prefix}username"]), normalize_domain(domain.encode()).decode()
 
 
+def has_table(connection: Connection, table: Table) -> bool:
+    """Return True if a table exists. A connection remembers those that it has found."""
+    found: set[str] = connection.info.setdefault("existing_tables", set())
+    if table.name not in found and inspect(connection).has_table(table.name):
+        found.add(table.name)
+    return table.name in found
+
+
 def read_rows_by_name(
-    connection: Connection, name_column: Column[Any], names: Iterable[str]
+    connection: Connection, name_column: Column[Any], names: Iterable[str], is_locking: bool = False
 ) -> dict[str, list[RowMapping]]:
-    """Return the ids and addresses of the users or aliases with these names, in any domain, by case-folded name."""
+    """Return the ids and addresses of the users or aliases with these names, in any domain, by case-folded name.
+
+    With `is_locking`, MySQL also returns what other transactions have written since this one began.
+    """
     table, rows = name_column.table, defaultdict(list)
-    query = select(*(column for column in table.c if column.name.endswith(("id", "username", "domain"))))
-    if inspect(connection).has_table(table.name):
-        for chunk in split_into_write_chunks(sorted(set(names))):
-            for row in connection.execute(query.where(name_column.in_(chunk))).mappings():
+    if (wanted := sorted(set(names))) and has_table(connection, table):
+        for chunk in split_into_write_chunks(wanted):
+            for row in connection.execute(_select_addresses(name_column, is_locking), {"names": chunk}).mappings():
                 rows[column_text(row[name_column.name]).casefold()].append(row)
     return rows
+
+
+@cache
+def _select_addresses(name_column: Column[Any], is_locking: bool) -> Select[Any]:
+    columns = (column for column in name_column.table.c if column.name.endswith(("id", "username", "domain")))
+    query = select(*columns).where(name_column.in_(bindparam("names", expanding=True)))
+    return query.with_for_update(read=True) if is_locking else query
 
 
 def is_same_address(first: UserAddress, second: UserAddress, use_domain: bool) -> bool:
@@ -54,8 +77,8 @@ def owned_by(user: UserAddress) -> ColumnElement[bool]:
 
 
 def aliases_of(connection: Connection, user: UserAddress) -> list[UserAddress]:
-    """Return the aliases of a user."""
-    if not inspect(connection).has_table(schema.dbaliases_table.name):
+    """Return the aliases of a user, the oldest first."""
+    if not has_table(connection, schema.dbaliases_table):
         return []
-    rows = connection.execute(select(schema.dbaliases_table).where(owned_by(user))).mappings()
+    rows = connection.execute(_ALIASES_OF_USER, {"name": user[0], **domain_patterns(user[1])}).mappings()
     return [address_in_row(row, "alias_") for row in rows]

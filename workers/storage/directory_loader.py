@@ -1,6 +1,6 @@
 """Keeps the user directory (proxy/features/auth/directory_records.py) equal to the database.
 
-It reads both tables once per `cache_ttl`, their new rows every two seconds, and the names of a known change at once.
+It reads the tables once per `cache_ttl`, and the names of a known change at once. `UserWatch` reports those of SQL.
 All of that runs in the storage process's main loop, so an older read never overwrites a newer one.
 """
 
@@ -16,8 +16,10 @@ import orjson
 from proxy.errors import ShmError
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
-    NUMBER_RECORD,
+    PROFILE_RECORD,
     STATE_KEY,
+    TENANT_NAME,
+    TENANT_RECORD,
     USER_RECORD,
     DirectoryRecords,
     DirectoryState,
@@ -39,14 +41,13 @@ from workers.storage.aliases import UserAddress
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
-from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page, to_number_row
+from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
 from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.trunk_loader import TrunkLoader
 from workers.tables.users import reserve_disk_space
 
-_KINDS: Final = (USER_RECORD, ALIAS_RECORD)
-_NEW_ROWS_INTERVAL_S: Final = 2.0
+_RETRY_INTERVAL_AFTER_REJECTION_S: Final = 2.0
 _DEMAND_CHECK_INTERVAL_S: Final = 0.2
 _RETRY_INTERVAL_S: Final = 0.5
 _MAX_CHANGED_NAMES: Final = 5_000  # beyond this, the tables are read in full instead
@@ -69,9 +70,8 @@ class DirectoryLoader:
         self._changed: set[UserAddress] = set()
         self._full_read: Iterator[None] | None = None
         self._confirmed: set[int] | None = None  # during a full read: the hashes of the keys and domains that exist
-        self._has_overflowed = False  # since the start of the last full read
-        self._last_ids = dict.fromkeys(_KINDS, -1)
-        self._full_read_at = self._new_rows_at = self._retry_at = 0.0
+        self._overflowed_kinds: set[bytes] = set()  # since the start of the last full read
+        self._full_read_at = self._demand_check_at = self._retry_at = 0.0
         self._logged_error = ""
         trunk_records = open_trunk_records(process_context)
         self._trunks = None if trunk_records is None else TrunkLoader(process_context, databases, trunk_records)
@@ -93,7 +93,7 @@ class DirectoryLoader:
             self.restart_full_read()
 
     def restart_full_read(self) -> None:
-        """Read both tables again from their first rows."""
+        """Read the tables again from their first rows."""
         if self._trunks is not None:
             self._trunks.schedule_full_read(0.0)
         self._restart_directory_read()
@@ -130,11 +130,12 @@ class DirectoryLoader:
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
             return False
-        if self._full_read is None and now < min(self._full_read_at, self._new_rows_at):
+        if self._full_read is None and now < min(self._full_read_at, self._demand_check_at):
             return False
+        self._demand_check_at = now + _DEMAND_CHECK_INTERVAL_S
         if (records := self._open_if_in_use()) is None:
             self._restart_directory_read()
-            self._retry_at = now + _DEMAND_CHECK_INTERVAL_S
+            self._retry_at = self._demand_check_at
             return False
         try:
             return self._read_next_page(records, now)
@@ -164,7 +165,7 @@ class DirectoryLoader:
 
     def _on_failure(self, error: Exception) -> None:
         is_rejected = isinstance(error, SqlStatementRejected)  # an outage is logged elsewhere
-        self._retry_at = time.monotonic() + (_NEW_ROWS_INTERVAL_S if is_rejected else _RETRY_INTERVAL_S)
+        self._retry_at = time.monotonic() + (_RETRY_INTERVAL_AFTER_REJECTION_S if is_rejected else _RETRY_INTERVAL_S)
         if is_rejected:
             self._log_once(error)
 
@@ -177,25 +178,20 @@ class DirectoryLoader:
         if self._full_read is None and now >= self._full_read_at:
             self._full_read = self._read_everything(records)
             self._full_read_at = now + self._process_context.config.auth.cache_ttl * FULL_READ_INTERVAL_SHARE
-        if self._full_read is not None:
-            for _ in self._full_read:
-                return True
-            self._full_read = None
-        has_more = any([self._copy_page(records, kind) for kind in _KINDS])  # noqa: C419 - both are read
-        self._new_rows_at = now if has_more else now + _NEW_ROWS_INTERVAL_S
-        return has_more
+        for _ in self._full_read or ():
+            return True
+        self._full_read = None
+        return False
 
     def _read_everything(self, records: DirectoryRecords) -> Iterator[None]:
-        """Copy both tables and remove all other records, a page per step."""
+        """Copy the tables and remove all other records, a page per step."""
         started_at, previous = time.time(), records.read_state()
         if previous is None:  # reserves the room for this record
             _write(records, STATE_KEY, DirectoryState(0, True, records.use_domain))
         self._confirmed = confirmed = set[int]()
-        self._has_overflowed = False
-        self._last_ids = dict.fromkeys(_KINDS, -1)
-        for kind in _KINDS:
-            while self._copy_page(records, kind):
-                yield
+        self._overflowed_kinds = set()
+        for kind in (TENANT_RECORD, USER_RECORD, ALIAS_RECORD):
+            yield from self._copy_table(records, kind, confirmed)
         for batch in iter_batches(records.table.scan, ROWS_PER_PAGE):
             for key, payload in batch:
                 values = {} if key == STATE_KEY else orjson.loads(payload)
@@ -204,43 +200,44 @@ class DirectoryLoader:
                     self._store(records, key, kept)
             yield
         self._confirmed, self._logged_error = None, ""
-        _write(records, STATE_KEY, DirectoryState(started_at, not self._has_overflowed, records.use_domain))
+        self._write_state(records, DirectoryState(started_at, True, records.use_domain))
 
-    def _copy_page(self, records: DirectoryRecords, kind: bytes) -> bool:
-        """Copy the rows after the last one read; return True if there may be more."""
-        rows = read_page(self._databases, kind, self._last_ids[kind])
-        for row in rows:
-            self._copy_row(records, kind, row)
-            if kind == ALIAS_RECORD and (number := to_number_row(row)) and self._is_first_number(records, number):
-                self._copy_row(records, NUMBER_RECORD, number)
-            self._last_ids[kind] = row.id
-        return len(rows) == ROWS_PER_PAGE
-
-    def _copy_row(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> None:
-        key = self._confirm(records, kind, row)
-        if (values := records.read(key)).get(row.domain) != row.value:
-            self._store(records, key, values | {row.domain: row.value})
-
-    def _is_first_number(self, records: DirectoryRecords, row: DirectoryRow) -> bool:
-        """Return True if the directory has no public number for a user, or the running full read has not met one."""
-        key = records.build_key(NUMBER_RECORD, row.name, row.domain)
-        is_unconfirmed = self._confirmed is not None and hash((key, row.domain)) not in self._confirmed
-        return is_unconfirmed or row.domain not in records.read(key)
+    def _copy_table(self, records: DirectoryRecords, kind: bytes, confirmed: set[int]) -> Iterator[None]:
+        last_id = -1
+        while rows := read_page(self._databases, kind, last_id):
+            for row in rows:
+                key = self._confirm(records, kind, row)
+                if (values := records.read(key)).get(row.domain) != row.value:
+                    self._store(records, key, values | {row.domain: row.value})
+            users = {row.profile_of for row in rows if row.profile_of}
+            unread = [x for x in users if hash((records.build_key(PROFILE_RECORD, *x), x[1])) not in confirmed]
+            self._read_records(records, PROFILE_RECORD, unread)
+            if len(rows) < ROWS_PER_PAGE:
+                return
+            last_id = rows[-1].id
+            yield
 
     def _read_addresses(self, records: DirectoryRecords, addresses: Iterable[UserAddress]) -> None:
         normalized = [(name, normalize_domain(domain.encode()).decode()) for name, domain in addresses]
-        old_owners = _list_owners(records, normalized)
-        for kind in _KINDS:
-            self._read_records(records, kind, normalized)
-        owners = sorted(old_owners | _list_owners(records, normalized))
-        self._changed.update(owners)  # if the database fails now, the aliases no longer lead to their old owners
-        for chunk in split_into_write_chunks(owners + [each for each in normalized if not is_public_number(each[0])]):
-            self._read_records(records, NUMBER_RECORD, chunk)
+        self._read_records(records, TENANT_RECORD, [each for each in normalized if each[0] == TENANT_NAME])
+        named = [each for each in normalized if each[0] != TENANT_NAME]
+        owners = _list_owners(records, named)
+        self._changed.update(owners)  # if the database fails soon, the aliases no longer lead to their old owners
+        for kind in (USER_RECORD, ALIAS_RECORD):
+            self._read_records(records, kind, named)
+        owners |= _list_owners(records, named)
+        for chunk in split_into_write_chunks(sorted(owners.union(named))):
+            self._read_records(records, PROFILE_RECORD, chunk)
 
     def _read_records(self, records: DirectoryRecords, kind: bytes, addresses: Sequence[UserAddress]) -> None:
+        if not addresses:
+            return
+        names, domains = sorted({name for name, _ in addresses}), {domain for _, domain in addresses}
+        # Every tenant may have these names.
+        is_one_domain = len(domains) == 1 and records.use_domain and not any(map(is_public_number, names))
         found: dict[bytes, ValuesByDomain] = defaultdict(dict)
         found |= {records.build_key(kind, *address): {} for address in addresses}
-        for row in read_named_rows(self._databases, kind, sorted({name for name, _ in addresses})):
+        for row in read_named_rows(self._databases, kind, names, min(domains) if is_one_domain else None):
             found[self._confirm(records, kind, row)][row.domain] = row.value
         for key, values in found.items():
             if values != records.read(key):
@@ -257,19 +254,25 @@ class DirectoryLoader:
         """Write a record. If it does not fit, make workers ask the database for every name that they do not find."""
         if try_write_record(records.table, key, values or None):
             return
-        if not self._has_overflowed:
-            self._has_overflowed = True
+        if not self._overflowed_kinds:
             self._process_context.log.warning("user directory is full", remedy="raise [auth] cache, and restart")
+        if key[:1] not in self._overflowed_kinds:
+            self._overflowed_kinds.add(key[:1])
             if (state := records.read_state()) is not None:
-                _write(records, STATE_KEY, state._replace(is_complete=False))
+                self._write_state(records, state)
         _write(records, key, None)
+
+    def _write_state(self, records: DirectoryRecords, state: DirectoryState) -> None:
+        is_complete = state.is_complete and not self._overflowed_kinds
+        has_all_tenants = state.has_all_tenants and TENANT_RECORD not in self._overflowed_kinds
+        _write(records, STATE_KEY, state._replace(is_complete=is_complete, has_all_tenants=has_all_tenants))
 
 
 def _list_owners(records: DirectoryRecords, aliases: Iterable[UserAddress]) -> set[UserAddress]:
     """Return the users who have one of these aliases as a public number, according to the directory."""
     keys = [records.build_key(ALIAS_RECORD, name, domain) for name, domain in aliases if is_public_number(name)]
     owners = (owner.rpartition("@") for key in keys for owner in records.read(key).values())
-    return {(name, domain) for name, _, domain in owners if not is_public_number(name)}
+    return {(name, domain) for name, _, domain in owners}
 
 
 def _write(records: DirectoryRecords, key: bytes, content: DirectoryState | None) -> None:

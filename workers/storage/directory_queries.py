@@ -10,11 +10,17 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import orjson
+from sqlalchemy import Connection
 
 from proxy.features.auth.directory import ANY_DOMAIN
-from proxy.features.auth.user_settings import InvalidSettings, SettingValues
+from proxy.features.auth.user_settings import SettingValues
 from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, StorageQuery
+from workers.provisioning.changes import WriteRequest, describe_edits, write_records
 from workers.provisioning.confirmation import CommittedChange
+from workers.provisioning.models import User
+from workers.provisioning.problems import ApiProblem
+from workers.provisioning.store import ApiWriteOperation, ChangedRecords
+from workers.provisioning.user_stores import UserStore
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PeerRequest, ask_peers, describe_failures
 from workers.runtime.user_cache import invalidate_peer_credentials
@@ -23,9 +29,10 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
-from workers.storage.directory_rows import MissingSettingsColumn, read_named_rows, write_settings
+from workers.storage.directory_rows import read_named_rows, settings_text
 from workers.storage.provisioning import LOCAL_CHANGE_NOTICE, ProvisioningReplicator
 from workers.storage.query_handlers import StorageQueryHandler
+from workers.storage.subscribers import find_user
 from workers.system.wakeups import signal_eventfd
 
 _PEER_WAIT_S: Final = 3.0  # a caller listens to silence meanwhile
@@ -36,7 +43,7 @@ def look_up_directory_rows(databases: DatabaseSet, query: StorageQuery) -> tuple
     """Return the status and the rows for a query of the kind `READ_DIRECTORY`."""
     kind, name, domain, scope = (field or b"" for field in query.fields)
     try:
-        rows = read_named_rows(databases, kind, [name.decode()])
+        rows = read_named_rows(databases, kind, [name.decode()], None if scope == ANY_DOMAIN else domain.decode())
     except DatabaseUnavailable:
         return QueryStatus.UNAVAILABLE, []
     except SqlStatementRejected:  # the loader logs it
@@ -74,19 +81,17 @@ class SettingsWriter:
     def on_change_request(self, query: StorageQuery) -> None:
         """Write a user's changed settings to every database that accepts writes."""
         name, domain, changes = ((field or b"").decode() for field in query.fields)
+        written = ChangedRecords()
         try:
-            settings = self._write((name, domain), orjson.loads(changes))
-        except (
-            DatabaseUnavailable,
-            SqlStatementRejected,
-            MissingSettingsColumn,
-            InvalidSettings,
-            LookupError,
-        ) as error:
+            settings = self._write((name, domain), orjson.loads(changes), written)
+        except (DatabaseUnavailable, SqlStatementRejected, ApiProblem, LookupError) as error:
             self._process_context.log.error("user settings not stored", user=f"{name}@{domain}", reason=error)
             self._query_handler.send_result(query, QueryStatus.FAILED, [])
             return
-        self._process_context.log.info("user settings changed", user=f"{name}@{domain}", settings=_names(changes))
+        for action, parameters in describe_edits(written.edits):
+            self._process_context.log.audit(
+                operator="policy", interface="sip", action=action, result="OK", **parameters
+            )
         self._loader.mark_changed([(name, domain)])
         self._loader.apply_changes()
         change = _StoredChange(query, (name, domain), settings, time.monotonic() + _PEER_WAIT_S, threading.Event())
@@ -109,25 +114,32 @@ class SettingsWriter:
             if batch:
                 self._ask_peers(batch)
 
-    def _write(self, user: UserAddress, changes: SettingValues) -> str:
+    def _write(self, user: UserAddress, changes: SettingValues, written: ChangedRecords) -> str:
+        """Return the user's settings as they are stored. The worker has checked them, because it has the model."""
+        entry = ApiWriteOperation("@".join(user), User(settings=changes))
+        write = WriteRequest(UserStore, [entry], check_settings=lambda *_: None)
+
+        def store(connection: Connection) -> str:
+            if find_user(connection, *user) is None:
+                raise LookupError("the table subscriber has no such user")
+            write_records(connection, self._process_context.config, write, written)
+            row = find_user(connection, *user)
+            return settings_text(row and row.get("settings"))
+
         results = []
         for database in self._query_handler.database_set.databases:
             with suppress(DatabaseUnavailable):
                 if database.is_writable():
-                    results.append(
-                        database.run_in_transaction(partial(write_settings, changes_by_user={user: changes}))
-                    )
+                    results.append(database.run_in_transaction(store))
         if not results:
             raise DatabaseUnavailable("no database accepts writes")
-        if user not in results[0]:
-            raise LookupError("the table subscriber has no such user")
-        return results[0][user][1]
+        return results[0]
 
     def _ask_peers(self, batch: list[_StoredChange]) -> None:
         change = CommittedChange(changed=sorted({each.user for each in batch}))
         with suppress(DatabaseUnavailable, SqlStatementRejected):
-            change.checksum = self._query_handler.database_set.run_in_transaction(
-                partial(change.compute_checksum, config=self._process_context.config)
+            change.checksum, change.profile_checksum = self._query_handler.database_set.run_in_transaction(
+                partial(change.compute_checksums, config=self._process_context.config)
             )
         self._peer_request = threading.Thread(target=self._wait_for_peers, args=(change, batch), daemon=True)
         self._peer_request.start()
@@ -142,7 +154,3 @@ class SettingsWriter:
 
     def _respond(self, change: _StoredChange) -> None:
         self._query_handler.send_result(change.query, QueryStatus.ANSWERED, [[change.settings.encode()]])
-
-
-def _names(changes: str) -> str:
-    return ", ".join(orjson.loads(changes))  # not the values, which may be PINs

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, delete, insert, select
+from sqlalchemy import Connection, delete, insert, inspect, select, update
 
 from proxy.storage import schema
 from proxy.storage.provisioned import ProvisionedRecordVersionAndChecksums
@@ -23,6 +23,8 @@ from proxy.storage.user_fields import (
 from workers.storage.provisioned_table import ProvisionedRow, ReplicatedSqlTable
 
 MERGED_TABLE: Final = schema.subscriber_table.name
+# A node lacks these until `db upgrade`. Meanwhile it must not erase their values, and afterwards it must get them.
+LATE_COLUMNS: Final = frozenset({"settings", "display_name", "public_number"})
 _table: Final = schema.provisioned_field_versions_table
 
 RecordStates = Mapping[int, ProvisionedRecordVersionAndChecksums]
@@ -109,4 +111,18 @@ def merge_user(
         return MergedUser(record.rows, peer, False)  # the result would lack these columns on all nodes
     merged = keep_newer_fields(local_rows[0], local, peer_row, peer)
     rows = record.rows if merged is None else [[merged[column] for column in columns]]
-    return MergedUser(rows, merge_versions(local, peer), merged is not None)
+    has_more_columns = any(local_rows[0].get(column) for column in LATE_COLUMNS.difference(columns))
+    return MergedUser(rows, merge_versions(local, peer), merged is not None or has_more_columns)
+
+
+def refetch_incomplete_users(connection: Connection) -> None:
+    """If `subscriber` lacks a column, give the lowest version to each user that differs from what a peer has sent.
+
+    Release 1.4 drops the columns that it lacks, and considers such a user up to date.
+    """
+    inspector, states = inspect(connection), schema.provisioned_row_versions_table
+    if not (inspector.has_table(states.name) and inspector.has_table(MERGED_TABLE)):
+        return
+    if LATE_COLUMNS - {column["name"] for column in inspector.get_columns(MERGED_TABLE)}:
+        is_incomplete = (states.c.table_name == MERGED_TABLE) & (states.c.told != states.c.here)
+        connection.execute(update(states).where(is_incomplete).values(version=1, told=states.c.here))

@@ -266,8 +266,8 @@ class StorageProcess:
             poll.register(fd, select.POLLIN)
         exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
         process_context.heartbeat()
-        self.user_watch.start()
         while True:
+            self.user_watch.start()
             is_busy = self.tick(time.monotonic())
             process_context.heartbeat()
             process_context.waker_for_table_change_readers.wake_readers()

@@ -24,6 +24,7 @@ from proxy.storage.row_messages import (
     ADDED_TABLES_PREFIX,
     ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
+    TENANTS_PREFIX,
     DatabaseSyncResponse,
     decode_database_sync_message,
     encode_checksum_announcement,
@@ -44,7 +45,7 @@ _MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 # the interval is at least this multiple of the shorter of the last two scans, because one may have found an import
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
 _DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
-_ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer that has no added tables announces none
+_ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer announces no group that it lacks
 _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 # delay before querying a peer again that had nothing new
 _BACKOFF_AFTER_EMPTY_SYNC_S: Final = 60.0
@@ -82,21 +83,18 @@ class ProvisioningReplicator:
         self._cache_invalidator = readers
         self._wake_fd = wake_fd
         self._thread_output_queue: queue.SimpleQueue[tuple[int, bytes] | ChangedKeysByTable] = queue.SimpleQueue()
-        main, added = group_replicated_tables(
-            config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
-        )
-        self._main_inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self._added_inbox: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
-        self._is_added_group_announced = False
+        groups = group_replicated_tables(config.cluster.provisioned if config.cluster.is_clustering_enabled else ())
+        self._announced_prefixes = {b""}
         self._main_compared_at = inf
         load_lock = threading.Lock()
-        groups = (
-            (main, self._main_inbox, self._post_to_main_loop),
-            (added, self._added_inbox, self._post_for_added_tables),
-        )
-        self._sync_threads = [
-            ProvisioningSyncThread(process_context, *group, load_lock) for group in groups if group[0]
-        ]
+        self._thread_by_prefix = {
+            prefix: ProvisioningSyncThread(
+                process_context, tables, queue.SimpleQueue(), partial(self._post_to_main_loop, prefix), load_lock
+            )
+            for prefix, tables in zip((b"", ADDED_TABLES_PREFIX, TENANTS_PREFIX), groups, strict=True)
+            if tables
+        }
+        self._sync_threads = [*self._thread_by_prefix.values()]
         for sync_thread in self._sync_threads:
             threading.Thread(target=sync_thread.run, daemon=True).start()
 
@@ -113,9 +111,9 @@ class ProvisioningReplicator:
     @property
     def has_compared_rows(self) -> bool:
         """False until this node has been seen to have all rows of a peer."""
-        is_compared = [each.has_caught_up_with_peer for each in self._sync_threads]
-        if is_compared != [True, False] or self._is_added_group_announced:
-            return all(is_compared)
+        waiting = {prefix for prefix, each in self._thread_by_prefix.items() if not each.has_caught_up_with_peer}
+        if not waiting or waiting & self._announced_prefixes:
+            return not waiting
         self._main_compared_at = min(self._main_compared_at, time.monotonic())
         return time.monotonic() >= self._main_compared_at + _ADDED_GROUP_WAIT_S
 
@@ -128,18 +126,18 @@ class ProvisioningReplicator:
 
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
-        message, inbox = query.fields[0] or b"", self._main_inbox
-        if message.startswith(ADDED_TABLES_PREFIX):
-            message, inbox = message.removeprefix(ADDED_TABLES_PREFIX), self._added_inbox
-            self._is_added_group_announced = True
-        if inbox.qsize() < MAX_QUEUED_PEER_MESSAGES:
-            inbox.put((query.query_id, message))
+        message = query.fields[0] or b""
+        prefix = message[:1] if message[:1] in (ADDED_TABLES_PREFIX, TENANTS_PREFIX) else b""
+        if query.query_id != LOCAL_CHANGE_NOTICE:
+            self._announced_prefixes.add(prefix)
+            threads = [self._thread_by_prefix[prefix]] if prefix in self._thread_by_prefix else []
+        else:
+            threads = self._sync_threads
+        for each in threads:
+            each.receive(query.query_id, message[len(prefix) :])
 
-    def _post_for_added_tables(self, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
-        self._post_to_main_loop(output if isinstance(output, dict) else (output[0], ADDED_TABLES_PREFIX + output[1]))
-
-    def _post_to_main_loop(self, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
-        self._thread_output_queue.put(output)
+    def _post_to_main_loop(self, prefix: bytes, output: tuple[int, bytes] | ChangedKeysByTable) -> None:
+        self._thread_output_queue.put(output if isinstance(output, dict) else (output[0], prefix + output[1]))
         signal_eventfd(self._wake_fd)
 
     def process_sync_thread_output(self) -> None:
@@ -180,7 +178,7 @@ class ProvisioningSyncThread:
             node_id=process_context.config.node.id,
             provisioned_tables_by_name=tables,
             log=process_context.log,
-            is_added_group=tables == group_replicated_tables(process_context.config.cluster.provisioned)[1],
+            is_added_group=tables == group_replicated_tables(process_context.config.cluster.provisioned).added,
         )
         self._row_replication_state = self._replication_state_factory(next(self._database_url_cycle))
         self._table_names_hash = table_names_hash(tables)
@@ -202,6 +200,11 @@ class ProvisioningSyncThread:
     def is_table_list_different(self) -> bool:
         """True if replication fails because a peer replicates other tables."""
         return self.failure_reason.endswith(_DIFFERENT_TABLE_LIST_TEXT)
+
+    def receive(self, node: int, message: bytes) -> None:
+        """Queue a message for the thread, unless too many are waiting."""
+        if self._peer_message_queue.qsize() < MAX_QUEUED_PEER_MESSAGES:
+            self._peer_message_queue.put((node, message))
 
     def run(self) -> None:
         """Run the replication loop for the lifetime of the process, whatever error occurs.

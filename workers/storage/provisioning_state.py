@@ -554,7 +554,7 @@ class ProvisioningSyncState:
             if user is not None and user.has_local_changes:
                 version = next_record_version(0, self.node_id, record.version)
                 state = ProvisionedRecordVersionAndChecksums(version, local_checksum, local_checksum)
-            elif _loses_user_settings(table, columns, record):  # a lower record version fetches it again
+            elif _loses_user_columns(table, columns, record):  # a lower record version fetches it again
                 state = ProvisionedRecordVersionAndChecksums(record.version - 1, local_checksum, local_checksum)
             if user is not None:
                 fields[record_id] = field_versions.describe_user(table, rows, state.version, user.versions)
@@ -619,20 +619,21 @@ def _has_dialplan_table(connection: Connection) -> bool:
     return inspect(connection).has_table(DIALPLAN_TABLE)
 
 
-def _loses_user_settings(table: ReplicatedSqlTable, columns: list[str], record: ProvisionedRecord) -> bool:
-    """Return True if a peer's user has settings for which the local table has no column yet."""
-    is_dropped = table.name == schema.subscriber_table.name and "settings" in {*columns} - {*table.columns}
-    return is_dropped and any(row[columns.index("settings")] for row in record.rows)
+def _loses_user_columns(table: ReplicatedSqlTable, columns: list[str], record: ProvisionedRecord) -> bool:
+    """Return True if a peer's user has values for which the local table has no column yet."""
+    dropped = field_versions.LATE_COLUMNS.intersection(columns) - {*table.columns} if table.name == MERGED_TABLE else ()
+    return any(row[columns.index(column)] for row in record.rows for column in dropped)
 
 
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
-    """Create the tables that store the replication versions, if they are missing.
+    """Create the tables that store the replication versions and the tenants, if they are missing.
 
     Also remove the entries for records that were deleted long ago, in tables that have too many of them.
     """
-    for table in (_replication_state_table, schema.provisioned_field_versions_table):
+    for table in (_replication_state_table, schema.provisioned_field_versions_table, schema.tenants_table):
         if not inspect(connection).has_table(table.name):
             table.create(connection)
+    field_versions.refetch_incomplete_users(connection)
     columns = _replication_state_columns
     purge_version = max(now_ms - _MIN_TOMBSTONE_AGE_MS, 0) << NODE_ID_BITS_IN_VERSION
     for name in connection.scalars(select(columns.table_name).where(columns.told == 0).distinct()).all():

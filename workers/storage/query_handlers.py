@@ -81,11 +81,16 @@ def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement
 
     It uses LIKE, because applying a function to the column would keep MySQL from using its index.
     """
-    return or_(*(_CaseInsensitiveLike(column, pattern) for pattern in _domain_patterns(name).values()))
+    return or_(*(_CaseInsensitiveLike(column, pattern) for pattern in domain_patterns(name).values()))
+
+
+def build_domain_condition(column: ColumnElement[str]) -> ColumnElement[bool]:
+    """Return the condition of `domain_sql_condition` for a statement that is reused with `domain_patterns`."""
+    return or_(*(_CaseInsensitiveLike(column, bindparam(name, type_=String())) for name in domain_patterns("")))
 
 
 @lru_cache(1_024)
-def _domain_patterns(name: str) -> dict[str, str]:
+def domain_patterns(name: str) -> dict[str, str]:
     """Return the LIKE patterns for a domain, by the name of their SQL parameter."""
     escaped = re.sub(r"([%_/])", r"/\1", name)
     return {"domain": escaped, "dotted_domain": escaped + "."}
@@ -134,12 +139,11 @@ def _select_user(kind: bytes, fields: FieldValues) -> Executable:
 def _select_users_by_name(kind: bytes, name_count: int, has_domain: bool) -> Select[Any]:
     """Return the query for the usernames in the parameters `name0`, `name1` and so on.
 
-    With `has_domain`, it also needs the parameters from `_domain_patterns`.
+    With `has_domain`, it also needs the parameters from `domain_patterns`.
     """
     query, name_column, domain_column = _USER_TABLES[kind]
     query = query.where(name_column.in_([bindparam(f"name{number}", type_=String()) for number in range(name_count)]))
-    domains = [_CaseInsensitiveLike(domain_column, bindparam(name, type_=String())) for name in _domain_patterns("")]
-    return query.where(or_(*domains)) if has_domain else query
+    return query.where(build_domain_condition(domain_column)) if has_domain else query
 
 
 def fetch_rows_by_username(
@@ -147,7 +151,7 @@ def fetch_rows_by_username(
 ) -> dict[bytes | None, list[FieldValues]]:
     """Run a kind of `UserQuery` for several users with one SQL query. A `domain` of None matches any domain."""
     names = sorted(set(map(_decode_field, usernames)))
-    values = {f"name{number}": name for number, name in enumerate(names)} | _domain_patterns(_decode_field(domain))
+    values = {f"name{number}": name for number, name in enumerate(names)} | domain_patterns(_decode_field(domain))
     columns, rows = databases.fetch_driver_rows(_select_users_by_name(kind, len(names), domain is not None), **values)
     rows_by_username: dict[bytes | None, list[FieldValues]] = defaultdict(list)
     for row in rows:

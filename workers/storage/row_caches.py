@@ -7,8 +7,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
+from proxy.storage.provisioned import TENANTS_TABLE
 from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -56,8 +58,13 @@ class RowCacheInvalidator:
         gateway_tables = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
         if gateway_tables & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
             self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
+        self._directory_loader.mark_changed((TENANT_NAME, key[-1]) for key in changes.get(TENANTS_TABLE, ()) if key)
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes)
+
+    def reload_directory(self) -> None:
+        """Read all tenants, users and aliases again. No cached credential is dropped."""
+        self._directory_loader.restart_full_read()
 
     def _invalidate_users(self, changes: ChangedKeysByTable) -> None:
         tables = self._process_context.tables.access_control_tables

@@ -18,10 +18,11 @@ from sqlalchemy.types import TypeEngine
 from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
-from proxy.storage.provisioned import group_replicated_tables, row_checksum
+from proxy.storage.provisioned import TableGroups, group_replicated_tables, row_checksum
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
+from workers.storage.field_versions import refetch_incomplete_users
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.provisioned_table import ReplicatedSqlTable
 from workers.storage.record_store import format_store_error, store_class_for_url
@@ -268,6 +269,7 @@ def _managed_table_versions(connection: Connection) -> dict[Table, int]:
 
 def _upgrade_schema(connection: Connection) -> list[str]:
     messages = []
+    refetch_incomplete_users(connection)
     for table, missing in _missing_columns(connection):
         for column in missing:
             clause = str(CreateColumn(column).compile(dialect=connection.dialect))
@@ -418,14 +420,14 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     passwords or password hashes. `tables` is a value of `[cluster] provisioned`.
     """
     return run_in_db_transaction(
-        url, lambda item: list(_iter_record_checksum_lines(item, *group_replicated_tables(tables)))
+        url, lambda item: list(_iter_record_checksum_lines(item, group_replicated_tables(tables)))
     )
 
 
-def _iter_record_checksum_lines(connection: Connection, main: Sequence[str], added: Sequence[str]) -> Iterator[str]:
+def _iter_record_checksum_lines(connection: Connection, groups: TableGroups) -> Iterator[str]:
     existing_tables = set(inspect(connection).get_table_names())
-    for name in (item for item in (*main, *added) if item in existing_tables):
-        table = ReplicatedSqlTable(connection, name, name in added)
+    for name in (item for group in groups for item in group if item in existing_tables):
+        table = ReplicatedSqlTable(connection, name, name in groups.added)
         checksums: dict[str, int] = {}
         for row in table.iter_rows(connection):
             key = orjson.dumps(table.record_key_of_row(row.values)).decode()

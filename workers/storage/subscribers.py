@@ -6,8 +6,10 @@ Only hashes are stored, unless the server needs the plaintext password (`calcula
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
-from functools import lru_cache
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, lru_cache
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from sqlalchemy import (
@@ -31,20 +33,21 @@ from proxy.limits.bounds import MAX_AOR_BYTES, MAX_PASSWORD_BYTES
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.sip.digest import compute_all_ha1s, compute_ha1
 from proxy.storage import schema
-from workers.settings.phones import AuthSettings
 from workers.settings.sections import Config
 from workers.storage.aliases import (
     UserAddress,
     address_in_row,
     aliases_of,
     column_text,
+    has_table,
     is_same_address,
     read_rows_by_name,
 )
-from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
 from workers.storage.query_handlers import (
     ALL_SUBSCRIBERS_QUERY,
+    build_domain_condition,
     build_domains_query,
+    domain_patterns,
     domain_sql_condition,
     row_to_fields,
 )
@@ -57,7 +60,21 @@ MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
 ROWS_PER_STATEMENT: Final = 2_000  # per statement
 UNSERVED_DOMAIN_REMEDY: Final = "add it to [node] domains or to the table domain"
 
+CREDENTIAL_COLUMNS: Final = ("password", *DIGEST_HEX_LENGTH_BY_COLUMN)
+
 _subscriber_columns = schema.subscriber_table.c
+_SELECT_USER: Final = ALL_SUBSCRIBERS_QUERY.where(
+    _subscriber_columns.username == bindparam("name"), build_domain_condition(_subscriber_columns.domain)
+)
+_LOCK_USERS: Final = ALL_SUBSCRIBERS_QUERY.where(
+    _subscriber_columns.username.in_(bindparam("names", expanding=True))
+).with_for_update()
+_UPDATE_ROW: Final = update(schema.subscriber_table).where(_subscriber_columns.id == bindparam("row_id"))
+
+Row = Mapping[Any, Any]
+# Takes a user's position in the batch, the stored row and the new credential columns. For a new user, the row has only
+# the names of the table's columns. Returns the other columns that change.
+RowEditor = Callable[[int, Row, Row], Row]
 
 
 class SubscriberUpdate(NamedTuple):
@@ -71,7 +88,7 @@ class SubscriberUpdate(NamedTuple):
     name: str
     domain: str
     credentials: dict[str, str]
-    may_lack_credentials: bool = False  # for a trunk, which its source address authenticates
+    may_lack_credentials: bool = False  # for a trunk, which its source address authenticates, or a group
 
 
 class SubscriberWriteResult(enum.Enum):
@@ -101,10 +118,15 @@ def local_domains(config: Config) -> tuple[str, ...]:
 
 def read_served_domains(config: Config, url: str) -> Domains:
     """Return the configured domains together with those in a database's `domain` table, if it has one."""
-    domains = Domains(domain.encode() for domain in local_domains(config))
     with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-        if inspect(connection).has_table(schema.domain_table.name):
-            domains.load_rows([row_to_fields(row) for row in connection.execute(build_domains_query([]))])
+        return list_served_domains(connection, config)
+
+
+def list_served_domains(connection: Connection, config: Config) -> Domains:
+    """Return what `read_served_domains` does, within a transaction."""
+    domains = Domains(domain.encode() for domain in local_domains(config))
+    if has_table(connection, schema.domain_table):
+        domains.load_rows([row_to_fields(row) for row in connection.execute(build_domains_query([]))])
     return domains
 
 
@@ -154,22 +176,8 @@ def build_password_update(name: str, domain: str, realm: str, password: str, sto
 
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
-    rows = connection.execute(ALL_SUBSCRIBERS_QUERY.where(_user_condition(name, domain))).mappings()
+    rows = connection.execute(_SELECT_USER, {"name": name, **domain_patterns(domain)}).mappings()
     return next((row for row in rows.all() if column_text(row["username"]) == name), None)
-
-
-def list_revoked_users(
-    connection: Connection, users: Sequence[SubscriberUpdate], auth: AuthSettings
-) -> list[UserAddress]:
-    """Return those existing users whose password these updates would replace with another."""
-    updates, revoked = {(user.name, user.domain): user for user in users if user.credentials}, []
-    for names in split_into_write_chunks(sorted({name for name, _ in updates}), ROWS_PER_STATEMENT):
-        for row in connection.execute(ALL_SUBSCRIBERS_QUERY.where(_subscriber_columns.username.in_(names))).mappings():
-            if user := updates.get(address := address_in_row(row)):
-                new = compute_fingerprint({"username": user.name, "domain": user.domain, **user.credentials}, auth)
-                if is_password_revoked(compute_fingerprint(row, auth), new):
-                    revoked.append(address)
-    return revoked
 
 
 def lock_user(connection: Connection, name: str, domain: str) -> None:
@@ -189,9 +197,8 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[UserAddr
     if not connection.execute(removal).rowcount:
         return []
     addresses = [(name, domain), *aliases_of(connection, (name, domain))]
-    existing_tables = set(inspect(connection).get_table_names())
     for table in (schema.dbaliases_table, schema.uri_table):
-        if table.name in existing_tables:
+        if has_table(connection, table):
             columns = table.c
             is_same_user = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
             connection.execute(delete(table).where(is_same_user))
@@ -206,23 +213,15 @@ def describe_missing_column(column: str, sql_type: str = "SMALLINT") -> str:
     )
 
 
-def set_user_flag(connection: Connection, user: UserAddress, column: str, is_set: bool) -> bool:
-    """Set or clear a flag such as `suspended`. Return False if the table has no such column."""
-    if column not in (find_user(connection, *user) or ()):
-        return False
-    statement = update(schema.subscriber_table).where(_user_condition(*user))
-    connection.execute(statement, {column: 1 if is_set else None})
-    return True
-
-
 def write_users(
     connection: Connection,
     users: Sequence[SubscriberUpdate],
     needs_plaintext: bool,
     on_progress: Callable[[int, int], None] | None = None,
     use_domain: bool = True,
+    edit_row: RowEditor = lambda *_: {},
 ) -> list[SubscriberWriteResult]:
-    """Add users or change their credentials, and return the outcome for each.
+    """Add or change users, and return the outcome for each. Their rows stay locked until the transaction ends.
 
     `users` must not contain the same user twice. `needs_plaintext` is the value of `[auth]
     calculate_ha1`: if it is True, a user with hashes but no plaintext password is rejected.
@@ -231,12 +230,12 @@ def write_users(
 
     If InvalidSubscriberError is raised, the caller must roll the transaction back.
     """
-    planner = _SubscriberBatchWriter(connection, users, needs_plaintext, use_domain)
     outcomes: list[SubscriberWriteResult] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
     for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
-        outcomes += [planner.queue_insert_or_update(index, user) for index, user in enumerate(chunk, len(outcomes))]
-        planner.flush()
+        writer = _SubscriberBatchWriter(connection, chunk, needs_plaintext, use_domain, edit_row)
+        outcomes += [writer.queue_insert_or_update(index, user) for index, user in enumerate(chunk, len(outcomes))]
+        writer.flush()
         if on_progress is not None:
             on_progress(len(outcomes), len(users))
     return outcomes
@@ -246,36 +245,29 @@ class _SubscriberBatchWriter:
     """Compares users with their stored rows, and collects the rows to insert and to update."""
 
     def __init__(
-        self, connection: Connection, users: Sequence[SubscriberUpdate], needs_plaintext: bool, use_domain: bool
+        self,
+        connection: Connection,
+        users: Sequence[SubscriberUpdate],
+        needs_plaintext: bool,
+        use_domain: bool,
+        edit_row: RowEditor,
     ) -> None:
-        self._use_domain = use_domain
-        alias_column = schema.dbaliases_table.c.alias_username
-        self._aliases_by_name = read_rows_by_name(connection, alias_column, (user.name for user in users))
         self._connection, self._needs_plaintext_passwords = connection, needs_plaintext
-        types = {column["name"]: column["type"] for column in inspect(connection).get_columns("subscriber")}
-        # Other schema versions lack some of the credential columns.
-        self._blank_value_by_credential_column = {
-            name: "" for name in ("password", *DIGEST_HEX_LENGTH_BY_COLUMN) if name in types
-        }
-        is_unlimited = connection.dialect.name == "sqlite"
-        self._password_column_width = None if is_unlimited else getattr(types["password"], "length", None)
+        self._use_domain, self._edit_row = use_domain, edit_row
         self._is_writing_only_one_user = len(users) == 1
-        self._stored_rows_by_user: dict[tuple[str, str], list[RowMapping]] = {}
-        self._stored_users_casefolded: set[tuple[str, str]] = set()
-        query = select(
-            _subscriber_columns.id,
-            _subscriber_columns.username,
-            _subscriber_columns.domain,
-            *(_subscriber_columns[n] for n in self._blank_value_by_credential_column),
-        )
-        query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
-        for names in split_into_write_chunks(sorted({user.name for user in users}), ROWS_PER_STATEMENT):
-            for row in connection.execute(query, {"names": names}).mappings():
-                key = address_in_row(row)
-                self._stored_rows_by_user.setdefault(key, []).append(row)
-                self._stored_users_casefolded.add((key[0].casefold(), key[1]))
-        self.rows_to_insert: list[dict[str, Any]] = []
-        self.rows_to_update: list[dict[str, Any]] = []
+        result = connection.execute(_LOCK_USERS, {"names": sorted({user.name for user in users})})
+        self._empty_row = dict.fromkeys(result.keys())
+        # Other schema versions lack some of the credential columns.
+        self._blank_credentials = {name: "" for name in CREDENTIAL_COLUMNS if name in self._empty_row}
+        self._stored_rows_by_user: dict[UserAddress, list[RowMapping]] = {}
+        for row in result.mappings():
+            self._stored_rows_by_user.setdefault(address_in_row(row), []).append(row)
+        self._stored_users_casefolded = {(name.casefold(), domain) for name, domain in self._stored_rows_by_user}
+        new_names = (user.name for user in users if (user.name, user.domain) not in self._stored_rows_by_user)
+        self._aliases_by_name = read_rows_by_name(connection, schema.dbaliases_table.c.alias_username, new_names)
+        self._rows_to_insert: list[dict[str, Any]] = []
+        # by the names of the changed columns: the stored rows with their new values
+        self._updates: dict[tuple[str, ...], list[tuple[Row, Row]]] = defaultdict(list)
 
     def queue_insert_or_update(self, index: int, user: SubscriberUpdate) -> SubscriberWriteResult:
         """Decide whether a user must be inserted, updated or left alone, and return that outcome.
@@ -283,61 +275,55 @@ class _SubscriberBatchWriter:
         The rows to write are only collected here; `flush` writes them.
         """
         rows = self._stored_rows_by_user.get((user.name, user.domain), [])
-        given = {
-            name: value for name, value in user.credentials.items() if name in self._blank_value_by_credential_column
-        }
+        given = {name: value for name, value in user.credentials.items() if name in self._blank_credentials}
         if user.credentials and not given:
             raise InvalidSubscriberError(index, "ha1", "the table has no column for these hashes")
-        if rows and all(row[name] == value for row in rows for name, value in given.items()):
-            return SubscriberWriteResult.UNCHANGED
-        if given or not user.may_lack_credentials:
-            self._check_credentials(index, given)
-        for row in rows:
-            identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
-            self.rows_to_update.append(identity | self._blank_value_by_credential_column | given)
-        if rows:
-            return SubscriberWriteResult.CHANGED
-        self._reject_conflicting_username(index, user)
-        self._reject_unavailable_address(index, (user.name, user.domain))
-        self.rows_to_insert.append(
-            {"username": user.name, "domain": user.domain, **self._blank_value_by_credential_column, **given}
-        )
-        return SubscriberWriteResult.ADDED
+        credentials = {}
+        if not rows or any(row[name] != value for row in rows for name, value in given.items()):
+            if given or not user.may_lack_credentials:
+                self._check_credentials(index, given)
+            credentials = self._blank_credentials | given
+        if not rows:
+            self._reject_conflicting_username(index, user)
+            self._reject_unavailable_address(index, (user.name, user.domain))
+            values = self._edit_row(index, self._empty_row, credentials)
+            self._rows_to_insert.append({"username": user.name, "domain": user.domain, **credentials, **values})
+            return SubscriberWriteResult.ADDED
+        changes = [(row, {**credentials, **self._edit_row(index, row, credentials)}) for row in rows]
+        for row, values in changes:
+            if values:
+                self._updates[tuple(values)].append((row, values))
+        return SubscriberWriteResult.CHANGED if any(each for _, each in changes) else SubscriberWriteResult.UNCHANGED
 
     def flush(self) -> None:
         """Execute the collected inserts and updates of `subscriber` rows."""
-        if not self.rows_to_insert and not self.rows_to_update:
-            self._connection.execute(select(1))  # keeps the transaction from being idle
-        for statement, rows in self._build_write_statements():
-            if rows:
-                self._connection.execute(statement, rows)
-        self.rows_to_insert, self.rows_to_update = [], []
+        for columns, changes in self._updates.items():
+            self._connection.execute(*self._build_update(columns, changes))
+        for _, rows in groupby(self._rows_to_insert, tuple):  # in order, and each statement with the same columns
+            self._connection.execute(insert(schema.subscriber_table), [*rows])
 
-    def _build_write_statements(self) -> list[tuple[Executable, list[dict[str, Any]]]]:
-        """Return the SQL statements for the pending updates and inserts of `subscriber` rows.
+    def _build_update(self, columns: Sequence[str], changes: list[tuple[Row, Row]]) -> tuple[Executable, list[Row]]:
+        if len(changes) == 1 or dialect_family(self._connection.dialect) != "mysql":
+            return _UPDATE_ROW, [{"row_id": row["id"], **values} for row, values in changes]
+        # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
+        upsert = mysql.insert(schema.subscriber_table)
+        rows: list[Row] = [{**{x: row[x] for x in ("id", "username", "domain")}, **values} for row, values in changes]
+        return upsert.on_duplicate_key_update({name: upsert.inserted[name] for name in columns}), rows
 
-        Each statement is paired with the list of rows for which it must be executed.
-        """
-        inserts = insert(schema.subscriber_table), self.rows_to_insert
-        if len(self.rows_to_update) > 1 and dialect_family(self._connection.dialect) == "mysql":
-            # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
-            upsert = mysql.insert(schema.subscriber_table)
-            values = {name: upsert.inserted[name] for name in self._blank_value_by_credential_column}
-            return [(upsert.on_duplicate_key_update(values), self.rows_to_update), inserts]
-        update_statement = update(schema.subscriber_table).where(_subscriber_columns.id == bindparam("row_id"))
-        rows = [
-            {"row_id": row["id"], **{n: row[n] for n in self._blank_value_by_credential_column}}
-            for row in self.rows_to_update
-        ]
-        return [(update_statement, rows), inserts]
+    @cached_property
+    def _password_column_width(self) -> int | None:
+        if self._connection.dialect.name == "sqlite":
+            return None
+        types = {column["name"]: column["type"] for column in inspect(self._connection).get_columns("subscriber")}
+        return getattr(types["password"], "length", None)
 
     def _check_credentials(self, index: int, credentials: dict[str, str]) -> None:
-        password, width = credentials.get("password", ""), self._password_column_width
+        password = credentials.get("password", "")
         if not credentials:
-            raise InvalidSubscriberError(index, "password", "a new user needs a password or ha1")
+            raise InvalidSubscriberError(index, "password", "a new user needs a password, ha1 or no_password")
         if self._needs_plaintext_passwords and not password and any(credentials.values()):
             raise InvalidSubscriberError(index, "password", "[auth] calculate_ha1 needs the password itself")
-        if width and len(password) > width:
+        if password and (width := self._password_column_width) and len(password) > width:
             reason = f"the column password holds at most {width} characters"
             raise InvalidSubscriberError(index, "password", reason)
         if password.endswith(" ") and dialect_family(self._connection.dialect) == "mysql":

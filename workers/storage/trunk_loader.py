@@ -11,9 +11,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from proxy.errors import ShmError
+from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.features.auth.trunk_records import (
     BLOCK_KEY_PREFIX,
     SUMMARY_KEY,
+    TENANT_KEY_PREFIX,
     USER_KEY_PREFIX,
     TrunkRecords,
     TrunkSummary,
@@ -40,6 +42,7 @@ from workers.storage.trunk_rows import (
     iter_all_trunks,
     read_named_blocks,
     read_named_trunks,
+    read_suspended_domains,
 )
 
 _RECORDS_PER_STEP: Final = 1_000
@@ -85,6 +88,10 @@ class TrunkLoader:
     def read_changed(self, addresses: Sequence[UserAddress]) -> None:
         """Read some users and aliases again."""
         addresses = [(name, normalize_domain(domain.encode()).decode()) for name, domain in addresses]
+        if domains := [domain for name, domain in addresses if name == TENANT_NAME]:
+            suspended = read_suspended_domains(self._databases)
+            for domain in domains:
+                self._store_suspension(domain, domain in suspended)
         names = sorted({name for name, _ in addresses})
         rows = {self._user_key(row.user): row for row in read_named_trunks(self._databases, names)}
         for user in addresses:
@@ -100,6 +107,8 @@ class TrunkLoader:
         """Copy all rows and remove all other records, in short steps between which `read_changed` may run."""
         started_at = time.time()
         self._confirmed, self._confirmed_summary, self._warning_count = set(), TrunkSummary(), 0
+        for domain in read_suspended_domains(self._databases):
+            self._store_suspension(domain, True)
         for trunks in iter_all_trunks(self._databases):
             for trunk in trunks:
                 self._store_trunk(trunk)
@@ -117,6 +126,8 @@ class TrunkLoader:
     def _remove_if_unconfirmed(self, key: bytes) -> None:
         if key.startswith(USER_KEY_PREFIX) and (key, "") not in self._confirmed:
             self._replace_user(key, "", [], [])
+        elif key.startswith(TENANT_KEY_PREFIX) and (key, "") not in self._confirmed:
+            self._write(key, None)
         elif key.startswith(BLOCK_KEY_PREFIX):
             owners = self._records.read(key) or {}
             self._write(key, {domain: aor for domain, aor in owners.items() if (key, domain) in self._confirmed})
@@ -147,6 +158,12 @@ class TrunkLoader:
         key, entry = build_network_key(address), build_network_entry(address, aor)
         others = [each for each in self._records.read(key) or () if each != entry]
         self._write(key, sorted([*others, entry]) if is_listed else others)
+
+    def _store_suspension(self, domain: str, is_suspended: bool) -> None:
+        key = TENANT_KEY_PREFIX + domain.encode()
+        if is_suspended:
+            self._confirm(key, "", TrunkSummary(has_suspended_tenants=True))
+        self._write(key, is_suspended)
 
     def _store_block(self, row: BlockRow) -> None:
         name, domain = row.block

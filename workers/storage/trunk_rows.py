@@ -1,14 +1,14 @@
-"""Reads and writes the users' source addresses and fixed contacts, and reads the aliases that are number blocks."""
+"""Reads the users' source addresses and fixed contacts, the number blocks, and the suspended tenants."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Executable, Table, bindparam, func, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Executable, Table, func, or_, select
 
 from proxy.errors import SipherdError
-from proxy.features.auth.directory_records import ALIAS_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, TENANT_NAME, TENANT_RECORD, decode_tenant
 from proxy.features.auth.trunk_values import SourceAddress, is_number_block, parse_source_address, split_list
 from proxy.storage import schema
 from workers.storage.aliases import UserAddress, address_in_row, column_text
@@ -16,15 +16,11 @@ from workers.storage.database import SqlSchemaMismatch, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_rows import read_named_rows
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, read_user_flags
-from workers.storage.row_writer import split_into_write_chunks
-from workers.storage.subscribers import describe_missing_column
 
 TRUNK_COLUMNS: Final = ("addresses", "contacts")
 ROWS_PER_RANGE: Final = 5_000  # no index finds the few rows that matter, so each statement scans only this many
 
 _users, _aliases = schema.subscriber_table.c, schema.dbaliases_table.c
-
-TrunkLists = Mapping[str, Sequence[str]]  # new values by column
 
 
 class TrunkRow(NamedTuple):
@@ -44,12 +40,11 @@ class BlockRow(NamedTuple):
 
 
 class TrunkConflict(SipherdError):
-    """Raised when a column of a user cannot be written."""
+    """Raised when a user has a source address of another one."""
 
-    def __init__(self, user: UserAddress, column: str, reason: str) -> None:
+    def __init__(self, user: UserAddress, reason: str) -> None:
         super().__init__(reason)
         self.user = user
-        self.column = column
 
 
 def read_trunk_lists(row: Mapping[Any, Any]) -> dict[str, list[str]]:
@@ -88,6 +83,12 @@ def read_named_blocks(databases: DatabaseSet, names: Sequence[str]) -> list[Bloc
     return [BlockRow((row.name, row.domain), row.value) for row in rows]
 
 
+def read_suspended_domains(databases: DatabaseSet) -> set[str]:
+    """Return the domains of the suspended tenants."""
+    tenants = read_named_rows(databases, TENANT_RECORD, [TENANT_NAME])
+    return {row.domain for row in tenants if decode_tenant(row.value).is_suspended}
+
+
 def _iter_id_ranges(databases: DatabaseSet, table: Table) -> Iterator[ColumnElement[bool]]:
     row_id, first = table.c.id, -1
     while True:
@@ -116,33 +117,7 @@ def _parse_trunk(row: Any) -> TrunkRow:
     )
 
 
-def write_trunk_lists(connection: Connection, lists_by_user: Mapping[UserAddress, TrunkLists]) -> list[UserAddress]:
-    """Replace the given columns of existing users with validated items, and return the users who have changed.
-
-    Raise TrunkConflict if a column is missing, or if another user has one of the addresses. The caller must then roll
-    the transaction back.
-    """
-    changed: list[UserAddress] = []
-    for names in split_into_write_chunks(sorted({name for name, _ in lists_by_user})):
-        query = ALL_SUBSCRIBERS_QUERY.where(_users.username.in_(names)).with_for_update()
-        updates: dict[str, list[dict[str, Any]]] = {column: [] for column in TRUNK_COLUMNS}
-        for row in connection.execute(query).mappings().all():
-            user, stored = address_in_row(row), read_trunk_lists(row)
-            for column, items in lists_by_user.get(user, {}).items():
-                if [*items] == stored[column]:
-                    continue
-                if column not in row:
-                    raise TrunkConflict(user, column, describe_missing_column(column, "TEXT"))
-                updates[column].append({"row_id": row["id"], column: " ".join(items) or None})
-                changed.append(user)
-        for rows in filter(None, updates.values()):
-            connection.execute(update(schema.subscriber_table).where(_users.id == bindparam("row_id")), rows)
-    if with_addresses := {user for user in changed if lists_by_user[user].get("addresses")}:
-        _require_unique_addresses(connection, with_addresses)
-    return changed
-
-
-def _require_unique_addresses(connection: Connection, users: set[UserAddress]) -> None:
+def require_unique_addresses(connection: Connection, users: Collection[UserAddress]) -> None:
     """Raise TrunkConflict if an address of one of these users overlaps another user's."""
     query = select(_users.username, _users.domain, _users.addresses).where(_users.addresses != "")
     entries: list[tuple[SourceAddress, UserAddress]] = []
@@ -158,7 +133,7 @@ def _require_unique_addresses(connection: Connection, users: set[UserAddress]) -
             if user != other_user and user in users:
                 owner = "@".join(other_user)
                 taken = "belongs to" if address == other_address else f"overlaps {other_address} of"
-                raise TrunkConflict(user, "addresses", f"{address} {taken} {owner}")
+                raise TrunkConflict(user, f"{address} {taken} {owner}")
         enclosing.append(entry)
 
 

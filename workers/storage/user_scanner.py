@@ -1,4 +1,4 @@
-"""Finds the users, aliases and URIs that have changed in the database, whichever tool has written them."""
+"""Finds the tenants, users, aliases and URIs that have changed in the database, whichever tool has written them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import orjson
 from sqlalchemy import Connection, inspect
 
 from proxy.registrar.domains import normalize_domain
-from proxy.storage.provisioned import is_mass_deletion, row_checksum
+from proxy.storage.provisioned import TENANTS_TABLE, is_mass_deletion, row_checksum
 from workers.settings.phones import AuthSettings
 from workers.storage.aliases import UserAddress, column_text
 from workers.storage.change_token import read_change_token
@@ -25,6 +25,7 @@ _KEY_COLUMNS: Final = {
     "subscriber": ("username", "domain"),
     "dbaliases": ("alias_username", "alias_domain"),
     "uri": ("username", "domain", "uri_user"),
+    TENANTS_TABLE: ("", "domain"),  # a tenant's address has no name
 }
 # A tool may delete rows only to insert them again.
 DELETION_GRACE_S: Final = 10.0
@@ -59,6 +60,7 @@ class UserChanges(NamedTuple):
 
     keys_by_table: dict[str, list[list[str]]]
     revocations: list[Revocation]
+    has_new_table: bool = False  # its first scan has nothing to compare with, so any of its rows may have changed
 
 
 class UserTableScanner:
@@ -85,7 +87,8 @@ class UserTableScanner:
             names = [name for name in _KEY_COLUMNS if inspect(connection).has_table(name)]
             scanned = {name: self._read_pages(connection, name) for name in names}
         self._change_token = token
-        changes, fingerprints = UserChanges({}, []), dict[_Key, PasswordFingerprint | None]()
+        changes = UserChanges({}, [], any(pages and name not in self._pages for name, pages in scanned.items()))
+        fingerprints: dict[_Key, PasswordFingerprint | None] = {}
         for name in _KEY_COLUMNS:
             keys = self._compare(name, scanned[name], now, fingerprints) if name in scanned else []
             expired = [key for key, (deadline, _) in self._missing[name].items() if deadline <= now]

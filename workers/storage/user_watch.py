@@ -20,11 +20,11 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from proxy.errors import ShmError
 from proxy.registrar.binding import Binding
-from proxy.storage.provisioned import list_replicated_tables
 from proxy.storage.queries import FieldValues
 from proxy.versions.hlc import version_timestamp_ms
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.revoked_bindings import BindingRemover, BindingRevoker
+from workers.runtime.user_directory import is_directory_in_use
 from workers.storage.aliases import column_text
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected, make_engine
@@ -54,11 +54,15 @@ class UserWatch:
         self._remove_bindings = remove_bindings
         self._results: queue.SimpleQueue[UserChanges] = queue.SimpleQueue()
         self._steps: Iterator[bool] = iter(())
+        self._is_started = False
 
     def start(self) -> None:
-        """Start scanning, if the node authenticates users from an SQL database."""
+        """Start scanning, once the node authenticates or looks up users in an SQL database."""
         config = self._process_context.config
-        if config.auth.enabled and config.storage.sql_urls:
+        if self._is_started or not config.storage.sql_urls:
+            return
+        if config.auth.enabled or is_directory_in_use(self._process_context):
+            self._is_started = True
             threading.Thread(target=self._scan_forever, daemon=True).start()
 
     def _scan_forever(self) -> None:
@@ -97,12 +101,9 @@ class UserWatch:
 
     def apply(self, changes: UserChanges) -> Iterator[bool]:
         """Refresh the caches and then remove bindings, so that an old password cannot register again."""
-        context = self._process_context
-        replicated = list_replicated_tables(context.config.cluster.provisioned)  # their replication does that
-        revoked_keys = [[*each.user] for each in changes.revocations]
+        if changes.has_new_table:
+            self._caches.reload_directory()
         for table, keys in changes.keys_by_table.items():
-            if table in replicated:
-                keys = revoked_keys if table == "subscriber" else []
             for chunk in split_into_write_chunks(keys, _RECORDS_PER_STEP):
                 self._caches.on_rows_changed({table: [*chunk]})
                 yield True

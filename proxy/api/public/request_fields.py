@@ -7,7 +7,7 @@ from typing import Any
 
 import cython
 
-from proxy.api.public.accounts import get_with_settings, without_settings
+from proxy.api.public.accounts import get_known_user
 from proxy.api.public.headers import Headers, create_headers_view
 from proxy.api.public.message_snapshot import Snapshot, build_message_snapshot, snapshot_from_message
 from proxy.api.public.sdp import Sdp
@@ -250,7 +250,7 @@ class RequestFields(Server):
         It is None for any other call, and if the transferor is a gateway or no local user. `is_transfer` covers those.
         """
         worker, user = self._request.worker, self._request.forwarded_by
-        return None if user is None else get_with_settings(worker, user) or without_settings(worker, user)
+        return None if user is None else get_known_user(worker, user)
 
     # -- the destination --------------------------------------------------------------------------
 

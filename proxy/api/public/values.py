@@ -10,6 +10,7 @@ from typing import Any
 import cython
 
 from proxy.api.public.saved_changes import remove_target_header
+from proxy.api.public.tenant import Tenant
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import HeaderChanges
 from proxy.core.user import User as InternalUser
@@ -228,13 +229,53 @@ class User:
         return decode_text(self._user.name + b"@" + self._user.domain)
 
     @property
+    def display_name(self) -> str:
+        """The name that is stored for the user, such as "Ann Smith", or ""."""
+        name: str = self._require_account().profile.display_name
+        return name
+
+    @property
+    def number(self) -> str:
+        """The number that the user presents outside the tenant, or "" if there is none.
+
+        That is the first of these: the number that was chosen for the user, the user's name if it is a public number,
+        the first public alias that was added, and the tenant's main number. If it is not cached and the database is
+        down, the request gets 503, unless it is an emergency call.
+        """
+        number: str = self._require_account().profile.number
+        return number
+
+    @property
+    def tenant(self) -> Tenant:
+        """The tenant of the user's domain."""
+        tenant: Tenant = self._require_account().tenant
+        return tenant
+
+    @property
     def settings(self) -> Any:
         """The user's settings, as an instance of the policy's `@sipherd.user_settings` model.
 
-        A stored value that the model rejects is replaced by its default, logged and counted. If the settings are not
-        cached and the database is down, the request gets 503; an emergency call gets the defaults instead.
+        Each has the user's own value, else the tenant's, else its default. A stored value that the model rejects is
+        ignored, logged and counted. If the settings are not cached and the database is down, the request gets 503; an
+        emergency call gets the defaults instead.
         """
         return self._require_account().settings
+
+    def origin_of(self, setting: str) -> str:
+        """Return whose value a setting has: "user", "tenant" or "default".
+
+        Args:
+            setting: The name of the setting.
+
+        Raises:
+            ValueError: The policy does not declare that setting.
+
+        Example:
+            if (user := await request.authorize()) and user.origin_of("channels") == "tenant":
+                request.reply(403)
+        """
+        origin: str = self._require_account().get_origin(setting)
+        return origin
 
     def change(self, **settings: Any) -> Awaitable[None]:
         """Store new values of some settings, as for a star code. They are in effect when the `await` returns.
@@ -242,7 +283,7 @@ class User:
         If they cannot be stored, the handler ends and the request gets 503.
 
         Args:
-            settings: The values by name. Each replaces the whole setting, and None restores the default.
+            settings: The values by name. Each replaces the whole setting, and None removes the user's own.
 
         Raises:
             ValueError: A name is unknown or a value is invalid. The message names the setting, and nothing is stored.
@@ -256,16 +297,13 @@ class User:
         return awaitable
 
     def find_public_number(self) -> Awaitable[str]:
-        """Return the number by which the user is called from outside the tenant, or "" if there is none.
-
-        That is the user's name if it is a public number, and otherwise the first such alias that was added. If it is
-        not cached and the database is down, the request gets 503; an emergency call gets "" instead.
+        """Return the user's `number`.
 
         Example:
             if user := await request.find_user("100"):
                 request.screen_caller_id(await user.find_public_number())
         """
-        awaitable: Awaitable[str] = self._require_account().find_public_number(self._user)
+        awaitable: Awaitable[str] = self._require_account().find_public_number()
         return awaitable
 
     def _require_account(self) -> Any:

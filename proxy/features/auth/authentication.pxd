@@ -110,6 +110,7 @@ cdef DigestAttempt _read_attempt(
 @cython.locals(request=ServerRequest, auth=Authentication, credentials=Credentials, throttle=PasswordThrottle,
                query=SubscriberQuery, cached=CachedUserQueryResult)
 cdef User _verify_cached_password(DigestAttempt attempt)
+cpdef bint is_account_suspended(WorkerContext worker, bytes record, bytes domain) except -1
 @cython.locals(request=ServerRequest)
 cdef object _admit(DigestAttempt attempt, User user)
 @cython.locals(request=ServerRequest)

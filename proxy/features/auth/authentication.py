@@ -17,6 +17,7 @@ from typing import Any
 
 import cython
 
+from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, describe_offender, is_anonymous_uri
 from proxy.core.request import ServerRequest
@@ -36,6 +37,7 @@ from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1, is_pbx, is_suspended
 from proxy.features.auth.suspension import admit_suspended_user
 from proxy.features.auth.throttle import PasswordThrottle
+from proxy.features.auth.trunk_accounts import TrunkAccounts
 from proxy.features.auth.user_lookup import UserLookup, find_block_owner
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, SubscriberQuery
 from proxy.features.policy_tools.services import PolicyServices
@@ -549,7 +551,7 @@ class Authentication(Feature):
     async def is_user_suspended(self, user: User) -> bool:
         """Return True if a user is known to be suspended; False also if the database has failed."""
         result = await self._look_up_subscriber(user)
-        return result is not None and is_suspended(result.encoded_rows)
+        return is_account_suspended(self.user_lookup.worker, result.encoded_rows if result else b"", user.domain)
 
     async def _look_up_subscriber(self, user: User) -> CachedUserQueryResult | None:
         query = self.build_subscriber_query(user.name, self.rules.realm or user.realm, user.domain)
@@ -728,7 +730,15 @@ def _verify_cached_password(attempt: DigestAttempt) -> User | None:
     cached = auth.user_lookup.get_cached(query)
     if cached is None or not auth.verify_digest_response(request, credentials, cached):
         return None
-    return None if is_suspended(cached.encoded_rows) else User(query.username, query.realm, query.domain)
+    if is_account_suspended(request.worker, cached.encoded_rows, query.domain):
+        return None
+    return User(query.username, query.realm, query.domain)
+
+
+def is_account_suspended(worker: WorkerContext, record: bytes, domain: bytes) -> bool:
+    """Return True if the user with this subscriber record is suspended, or the tenant with this domain is."""
+    trunks = worker.features.get(TrunkAccounts)
+    return is_suspended(record) or (trunks is not None and trunks.is_tenant_suspended(domain))
 
 
 async def _authorize_uncached(attempt: DigestAttempt, password: bytes | None) -> User | None:
@@ -788,7 +798,7 @@ async def admit_without_digest(
     if result is None or result.lookup_status != RESULT_FOUND:
         _reject_foreign_address(request, result is None)
         return None
-    if is_suspended(result.encoded_rows) and not admit_suspended_user(request):
+    if is_account_suspended(request.worker, result.encoded_rows, user.domain) and not admit_suspended_user(request):
         return None
     if check_user and not request.in_dialog:
         uri = _uri_to_check_for_ownership(request)
@@ -898,7 +908,8 @@ async def _authenticate_user(
                 _reply_auth_unavailable(request)
                 return None
         if auth.verify_digest_response(request, credentials, result):
-            if is_suspended(result.encoded_rows) and not admit_suspended_user(request):
+            is_blocked = is_account_suspended(request.worker, result.encoded_rows, query.domain)
+            if is_blocked and not admit_suspended_user(request):
                 return None
             return User(query.username, realm, query.domain)
         attempt += 1

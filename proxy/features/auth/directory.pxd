@@ -9,10 +9,14 @@ cdef class DirectoryEntry:
 @cython.final
 cdef class UserDirectory:
     cdef readonly WorkerContext worker
+    cdef public bint is_read_by_policy
     cdef DirectoryRecords _records
     cdef object _send_query
     cdef bint _use_domain
     cpdef DirectoryEntry get_user(self, str name, str domain)
+    cpdef bint is_complete(self) except -1
+    @cython.locals(tenants=dict)
+    cpdef object get_tenant(self, str domain)
     @cython.locals(owners=dict, name=str, domain=str)
     cpdef bytes get_alias_owner(self, bytes alias, bytes host)
     cdef DirectoryEntry _select_user(self, str name, str domain, dict users)

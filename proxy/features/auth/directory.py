@@ -15,10 +15,16 @@ from proxy.core.context import WorkerContext
 from proxy.errors import RejectedWithoutDatabase
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
-    NUMBER_RECORD,
+    PROFILE_RECORD,
+    TENANT_NAME,
+    TENANT_RECORD,
     USER_RECORD,
     DirectoryRecords,
+    Profile,
+    TenantRecord,
     ValuesByDomain,
+    decode_profile,
+    decode_tenant,
     is_public_number,
 )
 from proxy.features.auth.trunk_accounts import TrunkAccounts
@@ -56,6 +62,7 @@ class UserDirectory:
         self, worker: WorkerContext, records: DirectoryRecords | None, send_query: StorageQuerySender, use_domain: bool
     ) -> None:
         self.worker = worker
+        self.is_read_by_policy = True  # False if only the core uses it, which waits for no query
         self._records = records
         self._send_query = send_query
         self._use_domain = use_domain
@@ -100,15 +107,33 @@ class UserDirectory:
         """Return the user with an AoR, or None. Raise DirectoryUnavailable if a query fails."""
         return self._select_user(name, domain, await self._read(USER_RECORD, name, domain))
 
-    async def find_public_number(self, name: str, domain: str) -> str:
-        """Return a user's name if that is a public number, else the first such alias, else "".
+    async def find_tenant(self, domain: str) -> TenantRecord:
+        """Return a domain's tenant, which is empty without a record. Raise DirectoryUnavailable if a query fails."""
+        return decode_tenant((await self._read(TENANT_RECORD, TENANT_NAME, domain)).get(domain))
 
-        Raise DirectoryUnavailable if a query fails.
-        """
-        if is_public_number(name):
-            return name
-        numbers = await self._read(NUMBER_RECORD, name, domain)
-        return numbers.get(domain, "") if self._use_domain else min(numbers.values(), default="")
+    async def find_profile(self, name: str, domain: str) -> Profile:
+        """Return a user's public number and display name. Raise DirectoryUnavailable if a query fails."""
+        profiles = await self._read(PROFILE_RECORD, name, domain)
+        return self._select_profile(name, domain, profiles, await self.find_tenant(domain))
+
+    @property
+    def has_records(self) -> bool:
+        """False if every lookup is a query."""
+        return self._records is not None
+
+    def is_complete(self) -> bool:
+        """Return True if no lookup needs a query at present."""
+        return self._records is not None and self._records.is_complete(self.worker.wall)
+
+    def get_tenant(self, domain: str) -> TenantRecord | None:
+        """Return what `find_tenant` would, or None if that needs a query."""
+        tenants = self._get(TENANT_RECORD, TENANT_NAME, domain)
+        return None if tenants is None else decode_tenant(tenants.get(domain))
+
+    def get_profile(self, name: str, domain: str) -> Profile | None:
+        """Return what `find_profile` would, or None if that needs a query."""
+        profiles, tenant = self._get(PROFILE_RECORD, name, domain), self.get_tenant(domain)
+        return None if profiles is None or tenant is None else self._select_profile(name, domain, profiles, tenant)
 
     def get_user(self, name: str, domain: str) -> DirectoryEntry | None:
         """Return the user with an AoR without waiting; None if the directory lacks that user, or may be outdated."""
@@ -139,6 +164,11 @@ class UserDirectory:
         if domain not in users and not self._use_domain:
             domain = min(users, default=domain)
         return DirectoryEntry(name, domain, users[domain]) if domain in users else None
+
+    def _select_profile(self, name: str, domain: str, profiles: ValuesByDomain, tenant: TenantRecord) -> Profile:
+        if domain not in profiles and not self._use_domain:
+            domain = min(profiles, default=domain)
+        return decode_profile(profiles.get(domain, ""), name, tenant)
 
     def _select_domain(self, number: str, candidates: list[str]) -> str | None:
         """Return the only domain that has a number; None, with a warning, if there are several."""

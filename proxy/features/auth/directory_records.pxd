@@ -17,5 +17,6 @@ cdef class DirectoryRecords:
     cpdef dict read(self, bytes key)
     @cython.locals(payload=bytes)
     cpdef object read_state(self)
+    cpdef bint is_complete(self, long long now) except -1
     @cython.locals(values=dict)
     cpdef dict get(self, bytes kind, str name, str domain, long long now)

@@ -1,11 +1,10 @@
-"""The records of the user directory: a copy of all users, with their settings, and of all aliases.
+"""The records of the user directory: a copy of all tenants, users and aliases.
 
 The cache of credentials holds what was looked up, so it cannot tell that a number is nobody's. The directory is
 complete, and can. Only the storage process writes it (workers/storage/directory_loader.py).
 
 A key is the kind of record and a name. A short name is followed by its domain, because every tenant may have it. The
-payload is a JSON object by domain: of a user's settings as they are stored, of the AoR of an alias's owner, or of a
-user's public number.
+payload is a JSON object with a text for each domain.
 """
 
 from __future__ import annotations
@@ -16,9 +15,11 @@ import orjson
 
 from proxy.shm.directory_table import DirectoryTable
 
-USER_RECORD: Final = b"s"
-ALIAS_RECORD: Final = b"a"
-NUMBER_RECORD: Final = b"n"  # the first public alias of a user whose name is no public number
+USER_RECORD: Final = b"s"  # the settings as they are stored
+ALIAS_RECORD: Final = b"a"  # the owner's AoR
+PROFILE_RECORD: Final = b"p"  # a `Profile`; none if the user's name says it all
+TENANT_RECORD: Final = b"t"  # a `TenantRecord`
+TENANT_NAME: Final = ""  # with a domain, the address of a tenant; no user or alias has this name
 STATE_KEY: Final = b"@state"
 _MIN_DIGITS_WITHOUT_PLUS: Final = 7
 
@@ -34,12 +35,51 @@ def is_public_number(name: str) -> bool:
     return len(name) > 1 if has_plus else len(name) >= _MIN_DIGITS_WITHOUT_PLUS
 
 
+class Profile(NamedTuple):
+    """How a user is presented to others."""
+
+    number: str = ""
+    display_name: str = ""
+
+    def encode(self) -> str:
+        """Return the text of the record."""
+        return f"{self.number} {self.display_name}"
+
+
+class TenantRecord(NamedTuple):
+    """What the users of a domain have in common. `settings` is the stored text."""
+
+    name: str = ""
+    number: str = ""
+    is_suspended: bool = False
+    settings: str = ""
+
+    def encode(self) -> str:
+        """Return the text of the record."""
+        return orjson.dumps(tuple(self)).decode()
+
+
+NO_TENANT: Final = TenantRecord()
+
+
+def decode_tenant(text: str | None) -> TenantRecord:
+    """Return the tenant in a record's text, or for None the values of a domain that has no record."""
+    return NO_TENANT if text is None else TenantRecord(*orjson.loads(text)[:4])
+
+
+def decode_profile(text: str, name: str, tenant: TenantRecord) -> Profile:
+    """Return a user's profile. Without a number in the record, that is a public name, or else the main number."""
+    number, _, display_name = text.partition(" ")
+    return Profile(number or (name if is_public_number(name) else tenant.number), display_name)
+
+
 class DirectoryState(NamedTuple):
     """The result of the last full read of the database."""
 
     read_at: float  # the Unix time of its start
     is_complete: bool  # False if a record did not fit, so that a missing one proves nothing
     use_domain: bool  # the setting under which the keys were built
+    has_all_tenants: bool = True  # they are read first, so they usually fit even if the users do not
 
 
 class DirectoryRecords:
@@ -67,11 +107,16 @@ class DirectoryRecords:
         """Return the state, or None if the database has not been read under the current settings."""
         payload = self.table.read(STATE_KEY)
         if payload != self._state_payload:
-            state = None if payload is None else DirectoryState(*orjson.loads(payload)[:3])
+            state = None if payload is None else DirectoryState(*orjson.loads(payload)[:4])
             self._state = state if state is not None and state.use_domain == self.use_domain else None
             self._state_payload = payload
             self._expires_at = 0 if self._state is None else self._state.read_at + self._max_age_s
         return self._state
+
+    def is_complete(self, now: int) -> bool:
+        """Return True if `get` knows every name."""
+        state = self.read_state()
+        return state is not None and now < self._expires_at and state.is_complete
 
     def get(self, kind: bytes, name: str, domain: str, now: int) -> ValuesByDomain | None:
         """Return the record for a name, which is empty if nobody has it. Return None if only the database knows."""
@@ -79,4 +124,4 @@ class DirectoryRecords:
         values, state = self.read(self.build_key(kind, name, domain)), self.read_state()
         if state is None or now >= self._expires_at:
             return None
-        return values if values or state.is_complete else None
+        return values if values or state.is_complete or (kind == TENANT_RECORD and state.has_all_tenants) else None

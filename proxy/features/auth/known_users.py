@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from proxy.core.call_jobs import run_without_waiting
 from proxy.core.context import WorkerContext
 from proxy.features.auth.directory import DirectoryUnavailable, UserDirectory
+from proxy.features.auth.directory_records import Profile
 from proxy.sip.uri import unescape_user
 
 _Result = TypeVar("_Result")
+_UNKNOWN_PROFILE: Final = Profile()
 
 
 def get_number_owner(worker: WorkerContext, user_part: bytes, domain: bytes) -> bytes:
@@ -20,12 +22,14 @@ def get_number_owner(worker: WorkerContext, user_part: bytes, domain: bytes) -> 
     return b"" if entry is None else entry.name.encode() + b"@" + (entry.domain.encode() or domain)
 
 
-def get_public_number(worker: WorkerContext, aor: bytes) -> bytes:
-    """Return the number by which a user is called from outside the tenant; b"" if none is known."""
-    directory = worker.features.get(UserDirectory)
+def get_profile(worker: WorkerContext, aor: bytes) -> Profile:
+    """Return a user's public number and display name, which are empty if they are not known."""
+    if (directory := worker.features.get(UserDirectory)) is None:
+        return _UNKNOWN_PROFILE
     name, _, domain = _decode(aor).rpartition("@")
-    number = None if directory is None else _run_lookup(directory.find_public_number(name, domain))
-    return (number or "").encode()
+    if directory.has_records:
+        return directory.get_profile(name, domain) or _UNKNOWN_PROFILE
+    return _run_lookup(directory.find_profile(name, domain)) or _UNKNOWN_PROFILE
 
 
 def _run_lookup(lookup: Coroutine[Any, Any, _Result]) -> _Result | None:

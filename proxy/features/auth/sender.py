@@ -8,7 +8,13 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
-from proxy.features.auth.authentication import Authentication, AuthOutcome, authorize, wait_for_user
+from proxy.features.auth.authentication import (
+    Authentication,
+    AuthOutcome,
+    authorize,
+    is_account_suspended,
+    wait_for_user,
+)
 from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.source_address import (
     authorize_by_address,
@@ -17,7 +23,6 @@ from proxy.features.auth.source_address import (
     remove_tech_prefix,
     remove_tech_prefix_from_target,
 )
-from proxy.features.auth.subscriber import is_suspended
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
 from proxy.features.auth.trunk_accounts import AddressOwner, TrunkAccounts
 from proxy.sip.header_ids import PROXY_AUTHORIZATION
@@ -150,7 +155,7 @@ def _allow_emergency_call_back(request: ProxyRequest, auth: Authentication, user
     """Make a suspended user, who cannot register, reachable if this call is an emergency call."""
     if request.worker.emergency_call_matcher.has_emergency_request_uri(request.message):
         result = auth.user_lookup.get_cached(auth.build_subscriber_query(user.name, user.realm, user.domain))
-        if result is not None and is_suspended(result.encoded_rows):
+        if result is not None and is_account_suspended(request.worker, result.encoded_rows, user.domain):
             register_for_call_back(request, user)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
-from proxy.features.auth.trunk_records import TrunkRecords, TrunkSummary
+from proxy.features.auth.trunk_records import TENANT_KEY_PREFIX, TrunkRecords, TrunkSummary
 from proxy.registrar.lookup import Target, is_sips, link_spare_contact, target_for_fixed_contact
 from proxy.sip.message import Message
 from proxy.sip.uri import escape_user, parse_uri, uri_with
@@ -59,13 +59,17 @@ class TrunkAccounts(Feature):
         """Return True if an IP address is one of a user's source addresses, with any tech prefix."""
         return any(owner.aor == aor for owner in self.list_address_owners(host))
 
+    def is_tenant_suspended(self, domain: bytes) -> bool:
+        """Return True if the tenant with this domain is suspended."""
+        return self.summary.has_suspended_tenants and self._records.read(TENANT_KEY_PREFIX + domain) is not None
+
     def list_blocks(self, number: str) -> list[dict[str, str]]:
         """Return the owners by domain of each block that contains a number, the smallest block first."""
         return self._records.list_blocks(number, self.summary)
 
     def list_fixed_contacts(self, aor: bytes) -> list[Target]:
         """Return a target for each of a user's fixed contacts. One without a user part gets the user's name."""
-        if not self.summary.has_contacts:
+        if not self.summary.has_contacts or self.is_tenant_suspended(aor.rpartition(b"@")[2]):
             return []
         timeout_s = self._worker.dns_failover_timeout_s
         contacts = self._records.get_contacts(aor)

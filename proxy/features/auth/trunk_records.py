@@ -5,6 +5,7 @@ Only the storage process writes it (workers/storage/trunk_loader.py). Each paylo
     u + AoR       the user's source addresses, and the fixed contacts unless the user is suspended
     n + network   a tech prefix and an AoR for each user who has this network
     b + block     the owner's AoR, by the domain of the block
+    t + domain    true for a suspended tenant
     @summary      a `TrunkSummary`
 """
 
@@ -23,6 +24,7 @@ from proxy.sip.address import parse_address
 USER_KEY_PREFIX: Final = b"u"
 NETWORK_KEY_PREFIX: Final = b"n"
 BLOCK_KEY_PREFIX: Final = b"b"
+TENANT_KEY_PREFIX: Final = b"t"
 SUMMARY_KEY: Final = b"@summary"
 _NUMBER: Final = re.compile(r"\+?[0-9]{1,32}")
 
@@ -34,11 +36,12 @@ class TrunkSummary(NamedTuple):
     masks: tuple[tuple[int, int], ...] = ()  # the address length and the prefix length of the networks, in bits
     block_lengths: tuple[int, ...] = ()  # without the *
     has_contacts: bool = False
+    has_suspended_tenants: bool = False
 
     @property
     def is_empty(self) -> bool:
-        """True if no user has a source address, a fixed contact or a block."""
-        return not (self.masks or self.block_lengths or self.has_contacts)
+        """True if no user has a source address, a fixed contact or a block, and no tenant is suspended."""
+        return not (self.masks or self.block_lengths or self.has_contacts or self.has_suspended_tenants)
 
     def merge(self, other: TrunkSummary) -> TrunkSummary:
         """Return a summary that covers the records of both, with the longest prefixes first."""
@@ -46,6 +49,7 @@ class TrunkSummary(NamedTuple):
             masks=tuple(sorted({*self.masks, *other.masks}, reverse=True)),
             block_lengths=tuple(sorted({*self.block_lengths, *other.block_lengths}, reverse=True)),
             has_contacts=self.has_contacts or other.has_contacts,
+            has_suspended_tenants=self.has_suspended_tenants or other.has_suspended_tenants,
         )
 
 
@@ -63,8 +67,8 @@ class TrunkRecords:
 
     def read_summary(self) -> TrunkSummary:
         """Return the summary, which is empty until the database has been read."""
-        read_at, masks, lengths, has_contacts, *_ = self.read(SUMMARY_KEY) or TrunkSummary()
-        return TrunkSummary(read_at, tuple((bits, mask) for bits, mask in masks), tuple(lengths), has_contacts)
+        read_at, masks, lengths, *flags = self.read(SUMMARY_KEY) or TrunkSummary()
+        return TrunkSummary(read_at, tuple((bits, mask) for bits, mask in masks), tuple(lengths), *flags[:2])
 
     def build_user_key(self, aor: bytes) -> bytes:
         """Return the key of a user's record. Without `use_domain`, all domains share their users."""

@@ -1,7 +1,7 @@
 """A user's settings: a JSON object in the `subscriber` table, which a pydantic model of the policy validates.
 
 Only the values that were set are stored, so a changed default applies to all other users. A value of null removes the
-stored one.
+stored one. A tenant has such an object too, and its users inherit each setting that they do not have themselves.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
 
 SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the namespace of a policy's module
 _ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
+_INHERITED_MARK: Final = " (set for the tenant)"
 
 SettingValues = dict[str, Any]  # JSON values by field name
 
@@ -46,6 +47,11 @@ class LoadedSettings(NamedTuple):
     settings: BaseModel
     valid_values: SettingValues
     problems: list[SettingProblem]
+    inherited_values: SettingValues  # those of the tenant that are in effect
+
+    def get_origin(self, name: str) -> str:
+        """Return whose value a setting has: "user", "tenant" or "default"."""
+        return "user" if name in self.valid_values else "tenant" if name in self.inherited_values else "default"
 
 
 def decode_settings(stored: str | None) -> SettingValues:
@@ -103,11 +109,13 @@ class SettingsSchema:
         self._shared_defaults = defaults if is_shareable else None
         self._validate_json = model.__pydantic_validator__.validate_json
 
-    def load_if_valid(self, stored: str) -> BaseModel | None:
+    def load_if_valid(self, stored: str, inherited: str = "") -> BaseModel | None:
         """Parse stored settings faster than `load`, or return None if that may find a problem."""
-        if not stored and self._shared_defaults is not None:
+        if not stored and not inherited and self._shared_defaults is not None:
             return self._shared_defaults
         try:
+            if inherited:
+                stored = orjson.dumps(orjson.loads(inherited) | orjson.loads(stored)).decode() if stored else inherited
             if stored and not orjson.loads(stored).keys() <= self.field_names:
                 return None
             settings: BaseModel = self._validate_json(stored or "{}")
@@ -115,34 +123,41 @@ class SettingsSchema:
             return None
         return settings
 
-    def load(self, stored: str | None) -> LoadedSettings:
-        """Parse stored settings. A value that the model rejects is replaced by its default, so this never fails."""
-        values = decode_settings(stored)
-        problems = [
-            SettingProblem((name,), "is not a known setting") for name in values if name not in self.field_names
-        ]
-        if not values and (stored or "").strip() not in ("", "{}"):
-            problems.append(SettingProblem((), "the stored text is not a JSON object"))
-        values = {name: value for name, value in values.items() if name in self.field_names}
+    def load(self, stored: str | None, inherited: str = "") -> LoadedSettings:
+        """Parse stored settings on top of the tenant's. A value that the model rejects is ignored: this never fails."""
+        values, problems = self._decode_known(stored, "")
+        base, inherited_problems = self._decode_known(inherited, _INHERITED_MARK)
+        problems += inherited_problems
         while True:
             try:
-                return LoadedSettings(self._validate(values), values, problems)
+                settings = self._validate(base | values)
             except InvalidSettings as error:
-                if not values:
+                if not (values or base):
                     raise
-                found = self._assign_to_fields(error.problems, values)
-                problems += found
-                invalid_names = {problem.path[0] for problem in found}
-                values = {name: value for name, value in values.items() if name not in invalid_names}
+                found = self._assign_to_fields(error.problems, values | base | values)
+                problems += [x if x.path[0] in values else x._replace(reason=x.reason + _INHERITED_MARK) for x in found]
+                for name in {str(problem.path[0]) for problem in found}:
+                    del (values if name in values else base)[name]
+            else:
+                return LoadedSettings(settings, values, problems, {x: base[x] for x in base if x not in values})
 
-    def check_changes(self, stored: str | None, changes: Mapping[str, Any]) -> None:
+    def _decode_known(self, stored: str | None, mark: str) -> tuple[SettingValues, list[SettingProblem]]:
+        values = decode_settings(stored)
+        unknown = [name for name in values if name not in self.field_names]
+        problems = [SettingProblem((name,), f"is not a known setting{mark}") for name in unknown]
+        if not values and (stored or "").strip() not in ("", "{}"):
+            problems.append(SettingProblem((), f"the stored text is not a JSON object{mark}"))
+        return {name: value for name, value in values.items() if name in self.field_names}, problems
+
+    def check_changes(self, stored: str | None, changes: Mapping[str, Any], inherited: str = "") -> None:
         """Raise InvalidSettings unless the changed values are valid together with the user's other valid ones."""
         removable = self.field_names | {name for name in decode_settings(stored) if changes.get(name) is None}
         if unknown := [self._describe_unknown(name) for name in changes if name not in removable]:
             raise InvalidSettings(unknown)
         merge_settings(stored, changes)
-        values = self.load(stored).valid_values | dict(changes)
-        values = {name: value for name, value in values.items() if value is not None}
+        values = self.load(stored, inherited).valid_values | dict(changes)
+        base = self.load(inherited).valid_values if inherited else {}
+        values = base | {name: value for name, value in values.items() if value is not None}
         try:
             self._validate(values)
         except InvalidSettings as error:

@@ -19,7 +19,9 @@ from proxy.features.access.sender_check import are_phones, is_trusted_sender
 from proxy.features.access.transit import Destination
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.caller_numbers import number_in
+from proxy.features.auth.known_users import get_profile
 from proxy.features.caller_id.claims import remove_unverified_claims
+from proxy.features.caller_id.display_names import find_display_name
 from proxy.features.caller_id.public_numbers import present_public_numbers
 from proxy.features.caller_id.recipients import find_recipients
 from proxy.features.caller_id.screening import (
@@ -58,6 +60,8 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, gatew
         _remove_other_number_from_name(request)
         if has_claimed or is_withheld(forwarding.message, forwarding.pending_header_changes):
             _assert_identity(forwarding, find_verified_uri(request))
+        if forwarding.is_invite or request.method == "MESSAGE":
+            _present_display_name(request)
     elif has_auth and request.forwarded_by is not None and (targets is None or not are_phones(targets)):
         _screen_forwarded_call(request)
     if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
@@ -92,8 +96,10 @@ def _may_show_extension(request: ProxyRequest, destination: Destination) -> bool
     if request.forwarded_by is not None or request.is_transfer_invite:
         return True
     account, alias = request.forwarding.authenticated_caller, request.verified_caller_uri
-    if len(account) == 0 or (account.startswith(b"+") and (len(alias) == 0 or alias.startswith(b"sip:+"))):
+    if len(account) == 0:
         return False
+    if account.startswith(b"+") and (len(alias) == 0 or alias.startswith(b"sip:+")):
+        return get_profile(request.worker, account).number.encode() not in (b"", account.partition(b"@")[0])
     if not isinstance(destination, list):
         return True
     domain = account[account.rfind(b"@") :]
@@ -149,6 +155,17 @@ def _remove_other_number_from_name(request: ProxyRequest) -> None:
     sender = parse_name_addr(new_from) if new_from else received
     if sender.display == name and not is_acceptable_name(name, find_verified_uri(request)):
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, b"", None))
+
+
+def _present_display_name(request: ProxyRequest) -> None:
+    """Put a user's stored name into From, unless the call is withheld or the policy has set a name."""
+    forwarding, name = request.forwarding, find_display_name(request)
+    if not name or is_withheld(forwarding.message, forwarding.pending_header_changes):
+        return
+    received, new_from = forwarding.message.from_addr, forwarding.header_changes().new_header_value(FROM)
+    sender = parse_name_addr(new_from) if new_from else received
+    if sender.display != name and sender.display in (b"", received.display):
+        forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, name, None))
 
 
 def _screen_forwarded_call(request: ProxyRequest) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
+from proxy.core.privacy import is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import BadMessage
 from proxy.features.access.tenants import is_any_in_other_tenant
 from proxy.features.auth.directory_records import is_public_number
-from proxy.features.auth.known_users import get_number_owner, get_public_number
+from proxy.features.auth.known_users import get_number_owner, get_profile
 from proxy.features.caller_id.evidence import user_uri
 from proxy.features.caller_id.recipients import Recipients
 from proxy.gateways.roles import CARRIER
@@ -42,14 +43,16 @@ def _replace_in_header(request: ProxyRequest, name: bytes, recipients: Recipient
 
 
 def _make_public(worker: WorkerContext, value: bytes, recipients: Recipients, chosen: bytes) -> bytes:
-    """Return a header value with a public number in place of a local extension. That is `chosen` unless it is empty."""
+    """Return a header value with `User.number` in place of a local user name. For an extension, `chosen` beats that."""
     address = parse_name_addr(value)
     uri = parse_uri(address.uri)
     name, domain = unescape_user(uri.user), worker.registrar.rules.domains.local_domain_for_host(uri.host)
-    if not domain or _is_public(name) or not _leaves_tenant(worker, domain, recipients):
+    if not domain or is_anonymous_uri(uri) or not _leaves_tenant(worker, domain, recipients):
         return value
-    owner = get_number_owner(worker, uri.user, domain)
-    if not (number := (owner and chosen) or get_public_number(worker, owner or name + b"@" + domain)):
+    user = name.partition(b";")[0]
+    owner = b"" if _is_public(user) else get_number_owner(worker, uri.user, domain)
+    number = (owner and chosen) or get_profile(worker, owner or user + b"@" + domain).number.encode()
+    if number in (b"", user):
         return value
     return rewrite_name_addr(address, b"" if address.display == name else None, user_uri(number, domain))
 

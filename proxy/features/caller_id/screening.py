@@ -8,6 +8,7 @@ from proxy.core.privacy import IDENTITY_HEADERS, asks_for_identity_privacy, is_a
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.withheld import is_withheld
 from proxy.features.caller_id.claims import remove_received_claims
+from proxy.features.caller_id.display_names import find_display_name
 from proxy.features.caller_id.evidence import (
     NO_NUMBER_URI,
     account_uri,
@@ -51,7 +52,7 @@ def apply_screening(request: ProxyRequest, number: bytes, allowed: tuple[bytes, 
         # A transferor must not learn a withheld number at a server of its own choice.
         _withhold(forwarding, b"" if request.is_transfer_invite and not request._is_for_us() else uri)
     elif uri:
-        _present(forwarding, uri, name)
+        _present(forwarding, uri, (find_display_name(request) or None) if name is None else name)
     return len(uri) > 0
 
 

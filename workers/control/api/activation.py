@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.shm.node_health import read_health_indicator
 from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
@@ -47,7 +48,7 @@ class ProvisioningChangeApplier(CommandGroup):
         with self._applying():
             if changes.table:
                 self._reload_table(changes.table)
-            if changes.changed_users_and_aliases or changes.removed_users:
+            if changes.changed_users_and_aliases or changes.removed_users or changes.tenants:
                 self._invalidate_cached_users(changes)
             for aor in aors_of(changes.released_addresses, self._process_context.config):
                 self._remove_bindings(aor)
@@ -99,7 +100,8 @@ class ProvisioningChangeApplier(CommandGroup):
             )
         if not has_copies_of_users(self._process_context):
             return
-        is_requested = request_directory_refresh(self._process_context, names)
+        tenants = {(TENANT_NAME, domain) for domain in changes.tenants}
+        is_requested = request_directory_refresh(self._process_context, names | tenants)
         refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)  # waits
         if not is_requested or not self._poll_until(self._has_no_directory_backlog, _DIRECTORY_TIMEOUT_S):
             raise ProvisioningChangeNotAppliedError("the storage process could not read the changed users")

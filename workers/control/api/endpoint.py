@@ -168,7 +168,7 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     def _execute_get(self, path: bytes) -> bytes:
         """Return the encoded response to a GET; empty after a failure, so that no broken connection is kept."""
-        output = self._execute(h11.Request(method="GET", target=path, headers=[], http_version="1.0"), b"")
+        output = self._execute(h11.Request(method="GET", target=path, headers=[], http_version="1.0"), b"", None)
         return b"" if output.startswith(b"5") else output
 
     def _execute_and_disconnect(self, request: h11.Request, body: bytes, operator: Operator) -> bytes:
@@ -177,7 +177,7 @@ class ApiEndpoint(HttpCommandEndpoint):
                 self._commands, operator, request.method.decode(), call_id, body
             )
             return b"%d\n%b" % (result, orjson.dumps(document))
-        output = self._execute(request, body)
+        output = self._execute(request, body, operator)
         status = int(output[:3])
         # Any other status means that the batch was rejected as a whole.
         may_be_stored = request.method == b"PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -198,14 +198,14 @@ class ApiEndpoint(HttpCommandEndpoint):
         for database in self._read_databases:
             database.close()
 
-    def _execute(self, request: h11.Request, body: bytes) -> bytes:
+    def _execute(self, request: h11.Request, body: bytes, operator: Operator | None) -> bytes:
         """Handle an API request in the forked process and return the encoded response.
 
         The result is the three-digit HTTP status code, the value of `PENDING_HEADER`, a newline and the JSON body.
         """
         target = _resolve_api_path_or_raise_404(request)
         handler = RequestHandler(
-            self._process_context, self._commands, self._write_lock_fd, target, self._read_databases
+            self._process_context, self._commands, self._write_lock_fd, target, self._read_databases, operator
         )
         status, document = handler.handle(request, body)
         pending = re.sub(r"[^ -~]", "?", "; ".join(handler.pending)).encode()

@@ -15,22 +15,21 @@ import h11
 from sqlalchemy import Connection
 
 from proxy.errors import ConfigError
-from proxy.features.auth.user_settings import SettingsSchema
 from workers.control.api.activation import ProvisioningChangeNotAppliedError
 from workers.control.api.peers import ClusterProvisioner
 from workers.control.api.requests import (
     ResolvedApiPath,
-    WriteRequest,
     parse_batch,
     parse_list_query,
     parse_put,
     parse_record_id,
 )
 from workers.control.commands import CommandRegistry
+from workers.control.operators import Operator
 from workers.policy.policy_script import run_script
-from workers.provisioning.models import User
+from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
-from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
+from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson, SettingsCheck
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected, StatementTimeout
@@ -67,7 +66,9 @@ class RequestHandler:
         lock_fd: int,
         target: ResolvedApiPath,
         read_databases: list[Database],
+        operator: Operator | None,
     ) -> None:
+        self._operator = operator  # None for a read
         self._read_databases = read_databases
         self._process_context, self._config = process_context, process_context.config
         self._provisioner = ClusterProvisioner(process_context, commands)
@@ -75,7 +76,6 @@ class RequestHandler:
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
         self._databases: list[Database] = []  # opened for a write
-        self._settings_schema: SettingsSchema | None = None
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -113,7 +113,8 @@ class RequestHandler:
             result = self._store_and_apply_changes(write, record_id)[0]
             return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
-            write = WriteRequest(ids_to_delete=[(record_id, (self._api_resource_type.path_parameters[0].name,))])
+            resource = self._api_resource_type
+            write = WriteRequest(resource.store_class, (), [(record_id, (resource.path_parameters[0].name,))])
             if any(result.deleted_count for result in self._store_and_apply_changes(write, record_id)):
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._query_first_reachable_database(lambda store: store.get(record_id)):
@@ -146,8 +147,8 @@ class RequestHandler:
         Return one result per database that was written. `record_id` is the id from the request's
         URL, if it has one.
         """
-        if any(isinstance(entry.body, User) and entry.body.settings for entry in write.records_to_put):
-            self._settings_schema = self._load_settings_schema()
+        if any(getattr(entry.body, "settings", None) for entry in write.records_to_put):
+            write.check_settings = self._load_settings_check()
         changes, results = ChangedRecords(), list[DatabaseWriteResult]()
         changes.record_ids = {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
         self._databases = [Database(url, self._process_context.log) for url in self._config.storage.sql_urls]
@@ -178,12 +179,13 @@ class RequestHandler:
                 self._apply_changes_to_running_server(changes)
         return results
 
-    def _load_settings_schema(self) -> SettingsSchema | None:
-        """Run the policy that is in effect, and return its model of user settings."""
+    def _load_settings_check(self) -> SettingsCheck | None:
+        """Run the policy that is in effect, and return the check of its model of user settings."""
         try:
-            return run_script(self._process_context.policy_bytecode, self._config.routing.script).settings_schema
+            schema = run_script(self._process_context.policy_bytecode, self._config.routing.script).settings_schema
         except ConfigError as error:
             raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"The settings cannot be validated. ({error})") from None
+        return None if schema is None else schema.check_changes
 
     def _store_in_all_databases(
         self,
@@ -219,23 +221,14 @@ class RequestHandler:
     def _store_in_database(
         self, write: WriteRequest, record_id: str, changes: ChangedRecords, connection: Connection
     ) -> DatabaseWriteResult:
-        new_store = partial(self._api_resource_type.store_class, connection, self._config, changes)
-        store = new_store()
-        store.settings_schema = self._settings_schema
-        for entry in write.records_to_put if write.is_create_only else ():
-            if store.get(entry.id) is not None:
-                detail = f"{self._api_resource_type.name}/{entry.id} already exists."
-                errors = [((*entry.location_in_batch, "id"), detail)] if entry.location_in_batch else []
-                raise ApiProblem(HTTPStatus.PRECONDITION_FAILED, "" if errors else detail, errors)
-        deleted = sum(store.delete(*item) for item in write.ids_to_delete)
-        created = store.put(write.records_to_put)
-        # A store may hold a snapshot of its table, so read the result through a new one.
-        record = new_store().get(record_id) if write.records_to_put and record_id else None
+        created, deleted = write_records(connection, self._config, write, changes)
+        is_put = write.records_to_put and record_id
+        record = write.store_class(connection, self._config, changes).get(record_id) if is_put else None
         return DatabaseWriteResult(created, deleted, record)
 
     def _apply_changes_to_running_server(self, changes: ChangedRecords) -> None:
         try:
-            self.pending = self._provisioner.apply_everywhere(changes)
+            self.pending = self._provisioner.apply_everywhere(changes, self._operator)
         except ProvisioningChangeNotAppliedError as error:
             detail = f"The change is stored but not yet in effect. Repeat the request. ({error})"
             raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 from pydantic import ValidationError
@@ -12,7 +13,9 @@ from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, SERVICE_UNAVAILABLE, CommandError, CommandGroup
-from workers.provisioning.confirmation import CommittedChange
+from workers.control.operators import Operator
+from workers.provisioning.changes import describe_edits
+from workers.provisioning.confirmation import Checksums, CommittedChange
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
@@ -33,37 +36,40 @@ class ClusterProvisioner(CommandGroup):
         super().__init__(process_context)
         self._applier = ProvisioningChangeApplier(process_context, commands)
 
-    def apply_everywhere(self, changes: ChangedRecords) -> list[str]:
-        """Apply changes, and return why they are not known to be in effect on some peers.
+    def apply_everywhere(self, changes: ChangedRecords, operator: Operator | None, is_bulk: bool = False) -> list[str]:
+        """Audit and apply changes, and return why they are not known to be in effect on some peers.
 
         Calls end only after all nodes deny the user, who could otherwise redial in between. Raise
         ProvisioningChangeNotAppliedError if this node fails.
         """
         context, pending = self._process_context, list[str]()
+        for action, parameters in describe_edits(changes.edits):
+            if operator is not None:
+                operator.audit(context.log, action, "OK", parameters)
         is_clustered = context.clusterer_mailbox is not None
         if context.config.cluster.provisioned and is_clustered:
             notice = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, LOCAL_CHANGE_NOTICE, [b""])
             mailbox_for_storage_queries(context).put(encode_storage_query(notice))
         self._applier.apply_to_running_server(changes)
-        if is_clustered:
+        if is_clustered and not is_bulk:
             self._applier.notify_peers(changes)
-            for portion in CommittedChange.from_changes(changes).split():
+            for portion in CommittedChange.from_changes(replace(changes, edits=set())).split():
                 # After one failure, waiting for the rows of each further portion would only take time.
-                portion.checksum = "" if pending else self._read_checksum(portion)
+                portion.checksum, portion.profile_checksum = Checksums() if pending else self._read_checksums(portion)
                 if not pending or portion.to_hang_up:
                     request = PeerRequest(APPLY_PROVISIONING_METHOD, portion.model_dump())
                     pending += describe_failures(ask_peers(context, request))
         self._applier.end_calls(changes)
         return list(dict.fromkeys(pending))
 
-    def on_request(self, params: Any, is_from_peer: bool, pending: list[str]) -> str:
+    def on_request(self, params: Any, operator: Operator, pending: list[str]) -> str:
         """Apply a change that a peer or the command line has committed. Raise CommandError on failure."""
         try:
             change = CommittedChange.model_validate(params)
-            if is_from_peer:
+            if operator.is_peer:
                 self._apply_peer_change(change)
             else:
-                pending += self.apply_everywhere(change.to_changes())
+                pending += self.apply_everywhere(change.to_changes(), operator, change.is_bulk)
         except ValidationError:
             raise CommandError(INVALID_PARAMS, "Invalid params") from None
         except ProvisioningChangeNotAppliedError as error:
@@ -86,15 +92,16 @@ class ClusterProvisioner(CommandGroup):
         config = self._process_context.config
         is_replicated = (change.table or "subscriber") in list_replicated_tables(config.cluster.provisioned)
         timeout_s = _REPLICATION_TIMEOUT_S if is_replicated else _SHARED_DATABASE_TIMEOUT_S
-        return bool(self._poll_until(lambda: self._read_checksum(change) == change.checksum or None, timeout_s, 25))
+        return bool(self._poll_until(lambda: change.has_checksums(self._read_checksums(change)) or None, timeout_s, 25))
 
-    def _read_checksum(self, change: CommittedChange) -> str:
-        """Return the checksum of the records in the first reachable database; empty if there are none to compare."""
+    def _read_checksums(self, change: CommittedChange) -> Checksums:
+        """Return the checksums of the records in the first reachable database; empty if there are none."""
         config = self._process_context.config
-        for url in config.storage.sql_urls if change.changed or change.removed or change.record_ids else ():
+        has_records = change.changed or change.removed or change.tenants or change.record_ids
+        for url in config.storage.sql_urls if has_records else ():
             with (
                 closing(Database(url, self._process_context.log, is_read_only=True)) as database,
                 suppress(DatabaseUnavailable, SqlStatementRejected, ApiProblem),
             ):
-                return database.run_in_transaction(lambda connection: change.compute_checksum(connection, config))
-        return ""
+                return database.run_in_transaction(lambda connection: change.compute_checksums(connection, config))
+        return Checksums()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
@@ -11,6 +10,7 @@ from urllib.parse import parse_qsl, unquote
 import orjson
 from pydantic import BaseModel, ValidationError
 
+from workers.provisioning.changes import WriteRequest
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import ApiProblem, FieldPath, make_invalid_value_error, problem_from_validation_error
 from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
@@ -41,16 +41,6 @@ class ResolvedApiPath(NamedTuple):
     def allowed_http_methods(self) -> tuple[str, ...]:
         """The HTTP methods that the path supports."""
         return _HTTP_METHODS_FOR_ONE_RECORD if self.path_segments else _HTTP_METHODS_FOR_COLLECTION
-
-
-@dataclass
-class WriteRequest:
-    """The validated changes of a PUT, DELETE or PATCH."""
-
-    records_to_put: list[ApiWriteOperation[Any]] = field(default_factory=list)
-    # ids and their locations
-    ids_to_delete: list[tuple[str, FieldPath]] = field(default_factory=list)
-    is_create_only: bool = False
 
 
 def resolve_api_path(path: str) -> ResolvedApiPath | None:
@@ -111,7 +101,7 @@ def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
     entry = ApiWriteOperation(record_id, _validate(resource.body_model, fields))
-    return WriteRequest(records_to_put=[entry], is_create_only=_is_create_only(headers))
+    return WriteRequest(resource.store_class, [entry], is_create_only=_is_create_only(headers))
 
 
 def parse_batch(resource: ApiResource, body: bytes, headers: dict[bytes, bytes], config: Config) -> WriteRequest:
@@ -121,17 +111,15 @@ def parse_batch(resource: ApiResource, body: bytes, headers: dict[bytes, bytes],
         raise make_invalid_value_error(
             (), f"put and delete may have {MAX_RECORDS_PER_BATCH_REQUEST:,} entries in total"
         )
-    write = WriteRequest(is_create_only=_is_create_only(headers))
+    is_create_only, entries, ids = _is_create_only(headers), [], list[tuple[str, FieldPath]]()
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
-        write.records_to_put.append(ApiWriteOperation(record_id, record, ("put", index)))
+        entries.append(ApiWriteOperation(record_id, record, ("put", index)))
     for index, raw_id in enumerate(batch.delete):
         path = ("delete", index)
-        write.ids_to_delete.append((_canonical_id(resource, raw_id, path, config), path))
-    _reject_duplicates(
-        [*((item.id, (*item.location_in_batch, "id")) for item in write.records_to_put), *write.ids_to_delete]
-    )
-    return write
+        ids.append((_canonical_id(resource, raw_id, path, config), path))
+    _reject_duplicates([*((item.id, (*item.location_in_batch, "id")) for item in entries), *ids])
+    return WriteRequest(resource.store_class, entries, ids, is_create_only)
 
 
 def _reject_duplicates(ids: Iterable[tuple[str, FieldPath]]) -> None:

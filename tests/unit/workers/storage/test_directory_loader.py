@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from proxy.features.auth.directory_records import ALIAS_RECORD, NUMBER_RECORD, USER_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, PROFILE_RECORD, USER_RECORD
 from proxy.limits.counters import INVALID_USER_SETTINGS
 from tests.support.storage.sqlite_database import empty_database
 from workers.control.node_warnings import UserDirectoryWatch
@@ -116,10 +116,10 @@ def test_public_number_is_the_first_public_alias_that_a_user_still_has(node, is_
             node.run(FULL_READ_S)
         for user in "12":
             expected = next((alias for alias, owner in owners.items() if owner == user and alias != "21"), None)
-            assert node.get(user, "", NUMBER_RECORD) == expected
+            assert node.get(user, "", PROFILE_RECORD) == (expected and f"{expected} ")
 
 
-def test_changes_by_sql_are_found_new_rows_within_seconds(node):
+def test_full_read_finds_changes_that_nobody_has_announced(node):
     for name in ("alice", "bob", "dave", "erin"):
         node.write(USER_RECORD, name, "a", "old")
     assert node.get("alice") == node.get("carol") == "unknown"
@@ -127,8 +127,6 @@ def test_changes_by_sql_are_found_new_rows_within_seconds(node):
     node.execute("UPDATE subscriber SET settings = 'new' WHERE username = 'alice'")
     node.write(USER_RECORD, "bob", "a", None)
     node.write(USER_RECORD, "carol", "A.", "new")
-    node.run(2)
-    assert [*map(node.get, ("alice", "bob", "carol"))] == ["old", "old", "new"]
     node.run(FULL_READ_S)
     assert [*map(node.get, ("alice", "bob", "carol"))] == ["new", None, "new"]
 
@@ -165,8 +163,8 @@ def test_full_directory_never_says_that_a_user_is_nobody(node):
     node.run()
     names = [f"user{number}" for number in range(250)]
     node.execute("INSERT INTO subscriber (username, domain) VALUES " + ", ".join(["(?, 'a')"] * len(names)), *names)
-    for seconds in (2, FULL_READ_S):
-        node.run(seconds)
+    for _ in range(2):
+        node.run(FULL_READ_S)
         assert {*map(node.get, names)} <= {"", "unknown"}
         assert node.get("nobody") == "unknown"
     assert [*map(node.get, names)].count("") > 180
@@ -196,7 +194,7 @@ def test_status_warns_of_invalid_settings_for_an_hour_and_of_a_full_directory(no
     for now in (10, 3_609):
         assert "sipherd user check" in next(watch.find_warnings(now))
     node.execute("INSERT INTO subscriber (username) VALUES " + ", ".join(["(?)"] * 250), *range(250))
-    node.run(2)
+    node.run(FULL_READ_S)
     (warning,) = watch.find_warnings(3_610)
     assert "raise [auth] cache" in warning
 

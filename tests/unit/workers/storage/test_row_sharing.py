@@ -48,6 +48,7 @@ from workers.storage.provisioning import (
 )
 from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
+from workers.storage.setup import upgrade_tables
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
@@ -246,19 +247,23 @@ def test_thread_survives_database_errors(context, tmp_path, lines):
     assert "table replication failed reason=KeyError(7)" in lines[-1]
 
 
-def test_messages_pass_between_thread_and_process(context):
+def test_messages_pass_between_thread_and_process(context, monkeypatch):
+    monkeypatch.setattr(ProvisioningSyncThread, "run", lambda self: None)
+    cluster = context.config.cluster.model_copy(update={"provisioned": TABLES, "bind": Endpoint("127.0.0.1", 5555)})
+    context.config = context.config.model_copy(update={"cluster": cluster})
     changes, context.clusterer_mailbox, eventfd = ([], IpcMailbox.open(4_096), os.eventfd(0, os.EFD_NONBLOCK))
     between = ProvisioningReplicator(context, SimpleNamespace(on_rows_changed=changes.append), eventfd)
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"]))
-    assert (between._main_inbox.qsize(), between._main_inbox.get()) == (
+    main, tenants = between._sync_threads
+    assert (main._peer_message_queue.qsize(), main._peer_message_queue.get()) == (
         MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
     )
-    between._post_to_main_loop({"domain": [["a"]]}), between._post_to_main_loop((258, b"said"))
+    main._post_to_main_loop({"domain": [["a"]]}), tenants._post_to_main_loop((258, b"said"))
     between.process_sync_thread_output()
     assert (changes, os.eventfd_read(eventfd)) == ([{"domain": [["a"]]}], 2)
-    assert context.clusterer_mailbox.pop_messages(9) == [bytes((InternalMessage.PROVISIONED_ROWS, 2, 1)) + b"said"]
+    assert context.clusterer_mailbox.pop_messages(9) == [bytes((InternalMessage.PROVISIONED_ROWS, 2, 1, 5)) + b"said"]
     os.close(eventfd)
 
 
@@ -815,6 +820,38 @@ def test_settings_that_a_table_could_not_store_are_fetched_again_after_its_upgra
     assert [in_database(side, "SELECT settings FROM subscriber") for side in (one, other)] == [[('{"a":1}',)]] * 2
 
 
+@pytest.mark.parametrize("is_edited_there", [False, True])
+@pytest.mark.parametrize("is_release_1_4", [False, True])
+def test_display_name_reaches_a_node_whose_table_is_upgraded_later(
+    context, tmp_path, monkeypatch, is_release_1_4, is_edited_there
+):
+    def synchronize():
+        for side in (one, other):
+            side.thread._next_table_scan_at = side.thread._next_data_hash_broadcast_at = 0.0
+            side.thread._sync_backoff_by_peer.clear()
+        exchange(one, other)
+
+    one, other = Side(context, tmp_path, 1), Side(context, tmp_path, 2)
+    in_database(other, "ALTER TABLE subscriber DROP COLUMN display_name")
+    with monkeypatch.context() as patch:
+        if is_release_1_4:
+            patch.setattr("workers.storage.provisioning_state._loses_user_columns", lambda *_: False)
+        for statement in (
+            "INSERT INTO subscriber (username, display_name) VALUES ('a', 'Ann')",
+            "UPDATE subscriber SET pbx = 1",
+        ):
+            in_database(one, statement)
+            synchronize()
+        if is_edited_there:
+            in_database(other, "UPDATE subscriber SET suspended = 1")
+            synchronize()
+    upgrade_tables(other.url)
+    other = Side(context, tmp_path, 2)
+    synchronize()
+    rows = [in_database(side, "SELECT display_name, pbx, suspended FROM subscriber") for side in (one, other)]
+    assert rows == [[("Ann", 1, is_edited_there or None)]] * 2
+
+
 @pytest.mark.parametrize("is_announced", [False, True])
 def test_added_tables_are_waited_for_only_if_a_peer_replicates_them(context, monkeypatch, is_announced):
     monkeypatch.setattr(ProvisioningSyncThread, "run", lambda self: None)
@@ -824,7 +861,8 @@ def test_added_tables_are_waited_for_only_if_a_peer_replicates_them(context, mon
     replicator._sync_threads[0].has_caught_up_with_peer = True
     if is_announced:
         replicator.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 2, [b"\x04hash"]))
-        assert (replicator._main_inbox.empty(), replicator._added_inbox.get()) == (True, (2, b"hash"))
+        main, added, tenants = (each._peer_message_queue for each in replicator._sync_threads)
+        assert (main.empty(), added.get(), tenants.empty()) == (True, (2, b"hash"), True)
     assert not replicator.has_compared_rows
     replicator._main_compared_at -= 5
     assert replicator.has_compared_rows != is_announced

@@ -36,7 +36,7 @@ class Node:
             for statement in statements:
                 self._writer.exec_driver_sql(statement)
         with self._reader.begin():
-            keys, revocations = self._scanner.scan(self._reader, now)
+            keys, revocations, _ = self._scanner.scan(self._reader, now)
         revoked = [address for each in revocations for address in (each.user, *each.aliases)]
         return sorted(key[0] for table in keys.values() for key in table), revoked
 

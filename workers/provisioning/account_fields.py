@@ -1,0 +1,48 @@
+"""Validates the fields that users and tenants have in common."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final
+
+from proxy.features.auth.directory_records import is_public_number
+from proxy.features.auth.user_settings import InvalidSettings, decode_settings, merge_settings
+from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
+from workers.provisioning.store import SettingsCheck
+from workers.settings.sections import Config
+
+NO_SETTINGS_TEXT: Final = "the policy declares no settings: decorate a pydantic model with @sipherd.user_settings"
+_VISUAL_SEPARATOR: Final = re.compile(r"[- ()./]")
+
+
+def parse_public_number(text: str, config: Config, location: FieldPath) -> str:
+    """Return a public number as it is stored, or "" for an empty text. Raise ApiProblem if it is none."""
+    number = _VISUAL_SEPARATOR.sub("", text)
+    if text and not is_public_number(number):
+        raise make_invalid_value_error((*location, "number"), f"{text} is not a public number: write + and its digits")
+    return number
+
+
+def change_settings(
+    check: SettingsCheck | None, stored: str, changes: Mapping[str, Any], inherited: str, location: FieldPath
+) -> tuple[str | None, list[str]]:
+    """Return the new value of the column `settings`, and the fields that change. Raise ApiProblem if one is invalid."""
+    if check is None:
+        raise make_http_409_error((*location, "settings"), NO_SETTINGS_TEXT)
+    try:
+        check(stored, changes, inherited)
+        merged = merge_settings(stored, changes)
+    except InvalidSettings as error:
+        errors = [((*location, "settings", *problem.path), problem.reason) for problem in error.problems]
+        raise ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors) from None
+    old = decode_settings(stored)
+    fields = [f"settings.{name}" for name, value in sorted(changes.items()) if old.get(name) != value]
+    return merged, fields or (["settings"] if (merged or "") != stored else [])
+
+
+def require_dialog_tracking(config: Config, location: FieldPath) -> None:
+    """Raise ApiProblem unless the server can end calls."""
+    if not config.dialog.enabled:
+        raise make_http_409_error((*location, "end_calls"), "needs [dialog] enabled")

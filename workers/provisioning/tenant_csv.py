@@ -1,0 +1,56 @@
+"""`sipherd db import-tenants` and `sipherd db export-tenants`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from proxy.errors import SipherdError
+from proxy.features.auth.directory_records import TENANT_NAME
+from workers.provisioning.account_cells import AccountCells, format_settings, format_table, validate_fields
+from workers.provisioning.changes import WriteRequest
+from workers.provisioning.csv_import import CsvImport, normalize_domain_text
+from workers.provisioning.damaged_cells import without_null
+from workers.provisioning.models import HOST_REGEX, Tenant
+from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.store import RecordJson
+from workers.provisioning.tenant_store import TenantStore
+from workers.settings.sections import Config
+from workers.storage.aliases import UserAddress
+from workers.storage.subscribers import MAX_NAME_CHARS
+
+_COLUMNS: Final = ("domain", "name", "number", "suspended")
+
+
+class TenantImport(CsvImport):
+    """An import of tenants with their settings."""
+
+    record_kind = "tenants"
+
+    def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
+        self._cells = AccountCells(data, config, ("name", "number"), ("suspended",))
+        self._tenants: dict[UserAddress, Tenant] = {}
+        super().__init__(CsvFileReader(data, (*_COLUMNS, *self._cells.setting_columns), encoding), config)
+
+    def _add_record(self, record: CsvRow) -> UserAddress:
+        domain = without_null(record.cells["domain"])
+        if len(domain) > MAX_NAME_CHARS or not re.fullmatch(HOST_REGEX, domain):
+            raise SipherdError("the domain is not a host name such as example.com")
+        key, tenant = (TENANT_NAME, normalize_domain_text(domain)), validate_fields(Tenant, self._cells.parse(record))
+        if self._tenants.setdefault(key, tenant) != tenant:
+            raise SipherdError(f"line {self._line_number_by_address[key]} has the same tenant with other values")
+        return key
+
+    def _build_request(self) -> WriteRequest:
+        entries = [self._build_entry(*each) for each in self._tenants.items()]
+        return WriteRequest(TenantStore, entries, check_settings=self._cells.check_settings)
+
+
+def export_tenants(tenants: list[RecordJson]) -> str:
+    """Return tenants as CSV, in a form that imports again."""
+    rows = [
+        {"domain": each["id"], "name": each["name"], "number": each["number"], "suspended": f"{each['suspended']:d}"}
+        | format_settings(each["settings"])
+        for each in tenants
+    ]
+    return format_table(rows, _COLUMNS, _COLUMNS)
