@@ -19,8 +19,8 @@ PROGRAMS = {
     "install": 'for folder; do :; done; mkdir -p "$folder"',  # -d ... DIRECTORY
     "python3": 'mkdir -p "$3/bin" "$3/share" && printf "#!/bin/sh\\n" >"$3/bin/pip" && chmod +x "$3/bin/pip"'
     f' && ln -s {CONF}/failover "$3/share/sipherd"',
-    # for `sipherd check`, prints what the test has stored in place of the program
-    "runuser": 'shift 3; [ "$2" = upgrade ] || exec cat "$1"; echo "$*" >>"$LOG"; exit "${UPGRADE_STATUS-0}"',
+    # for `sipherd check`, runs the script that the test has stored in place of the program
+    "runuser": 'shift 3; [ "$2" = upgrade ] || exec sh "$1"; echo "$*" >>"$LOG"; exit "${UPGRADE_STATUS-0}"',
     "df": 'printf "Avail\\n  %s\\n" "${FREE_MIB-500}"',
     "journalctl": "",
     "sync": 'echo "sync $* current=$(readlink "${LOG%/*}/opt/sipherd")" >>"$LOG"',
@@ -92,14 +92,17 @@ def test_installation_fails_if_the_server_refuses_the_upgrade(machine, monkeypat
     assert ("--signal=USR2" in machine.log.read_text()) == is_signalled
 
 
-def test_upgrade_that_would_lose_a_library_is_refused(machine):
-    for version, output in (("2", "No module named 'phonenumbers'"), ("1", "no errors")):
-        machine.install(version)
-        (program := machine.directory / "opt/sipherd/bin/sipherd").write_text(output)
+@pytest.mark.parametrize(("old_status", "new_status", "current"), [(0, 1, "1"), (0, 0, "2"), (1, 0, "2"), (1, 1, "2")])
+def test_old_version_stays_current_if_only_it_accepts_the_files(machine, old_status, new_status, current):
+    machine.install("2")
+    machine.install("1")
+    for version, status in (("2", new_status), ("1", old_status)):
+        program = machine.directory / f"opt/sipherd-{version}/bin/sipherd"
+        program.write_text(f"echo report {version}; exit {status}")
         program.chmod(0o755)
-    refused = machine.run("postinst", "configure", "2")
-    assert (refused.returncode, os.readlink(machine.directory / "opt/sipherd")) == (1, "sipherd-1")
-    assert "phonenumbers" in refused.stderr
+    done = machine.run("postinst", "configure", "2")
+    assert os.readlink(machine.directory / "opt/sipherd") == f"sipherd-{current}"
+    assert (done.returncode, "report 2" in done.stderr) == ((1, True) if current == "1" else (0, False))
 
 
 def test_upgrade_on_a_nearly_full_disk_is_refused(machine, monkeypatch):
