@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import StrOrBytes
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_CALL_LIMIT, REJECTED_BY_OVERLOAD_CONTROL
@@ -42,7 +43,7 @@ def track_call(request: ProxyRequest, flags: str = "", timeout: int = 0, sharing
         return False
     if forwarding.dialog is not None:
         forwarding.dialog.cancelled = request.cancelled
-        if bits and bits & PING_FLAGS:
+        if bits and bits & PING_FLAGS and request.worker.features.get(DefaultChecks) is None:
             forwarding.dialog.queue_optional_field_for_next_write(PING_SUPPORT_FIELD, BOTH_SUPPORT_PINGS)
         fork = request.fork  # the fork of a failed `relay()`, which may have been the policy's last
         if fork is not None and fork.final_status:

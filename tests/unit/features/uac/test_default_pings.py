@@ -53,9 +53,9 @@ def test_call_ends_once_a_party_has_left(tmp_path, party, talk_s, status, within
 
 @each_party
 @pytest.mark.parametrize("options", [SILENCE, 405, 408, 481, 501])
-@pytest.mark.parametrize("info", [200, 405])
-def test_party_without_support_for_options_keeps_its_call(tmp_path, party, options, info):
-    kit = default_trunk(tmp_path)
+@pytest.mark.parametrize(("info", "statement"), [(200, "pass"), (405, "pass"), (200, 'request.create_dialog("Pp")')])
+def test_party_without_support_for_options_keeps_its_call(tmp_path, party, options, info, statement):
+    kit = default_trunk(tmp_path, "", POLICY.replace("await ", f"{statement}\n        await "))
     answered_call(kit)
     assert {method for method, _ in talk(kit, 200, party, OPTIONS=options, INFO=info)} <= {"OPTIONS", "INFO"}
     assert ("BYE", party) in talk(kit, 40, party, OPTIONS=options and 481, INFO=481)
