@@ -25,6 +25,7 @@ from workers.clusterer.contact_limit import MaxContactsEnforcer
 from workers.clusterer.dialog_adapter import DialogReplicationAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
+from workers.settings.ban_exemptions import list_ban_exemptions
 from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 
@@ -141,7 +142,7 @@ class ScriptTableReplicationAdapter(TableReplicationAdapter):
         )
         sources = self._process_context.tables.flood_sources
         if is_committed and sources is not None and key.startswith(b"\0"):
-            trusted = TrustedNetworks(self._process_context.config.flood.trusted)
+            trusted = TrustedNetworks(list_ban_exemptions(self._process_context.config))
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
             apply_ban_record(sources, trusted, key, merged_record, *times)
         return is_committed

@@ -15,6 +15,7 @@ from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.logs import Log
+from workers.settings.ban_exemptions import list_ban_exemptions
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 
@@ -118,7 +119,7 @@ def create_ban_manager(
     table_context = KeyValueTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
-        TrustedNetworks((*settings.trusted, *also_trusted)),
+        TrustedNetworks((*list_ban_exemptions(process_context.config), *also_trusted)),
         settings.remove_latency,
         counters,
         process_context.log,

@@ -87,7 +87,7 @@ class FloodSettings(SettingsSection):
     """Flood protection; see docs/limits.md#flood-protection-pike."""
 
     enabled: StrictBool = False
-    """Ban sources that exceed the request rate. List your trunks in `trusted` first."""
+    """Ban sources that exceed the request rate."""
 
     sampling_time_unit: Annotated[WholeSeconds, Field(ge=1, le=60)] = 2
     """Interval over which requests are counted."""
@@ -108,7 +108,7 @@ class FloodSettings(SettingsSection):
     trusted: Annotated[
         tuple[NetworkAddress, ...], Field(max_length=256, examples=[["10.0.0.0/8", "2001:db8::/32"]]), RELOADABLE
     ] = ()
-    """Networks that are never banned: trunks, gateways, load balancers, other nodes."""
+    """Networks that are never banned, besides the cluster's nodes and the gateways whose address is in this file."""
 
     capacity: Annotated[WholeNumber, Field(ge=64, le=16_777_216)] = 65_536
     """Maximum number of tracked sources, 32 bytes each. When the table is full, the least active are evicted."""

@@ -16,6 +16,7 @@ from proxy.shm import table_ids
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.script_records import SharedKeyValueStore
+from workers.settings.ban_exemptions import list_ban_exemptions
 from workers.settings.sections import Config
 from workers.settings.streams import MAX_CONNECTIONS
 from workers.tables.file_specs import SharedFileSpec
@@ -65,7 +66,7 @@ def restore_bans(
     """
     if source_table is None:
         return
-    trusted = TrustedNetworks(config.flood.trusted)
+    trusted = TrustedNetworks(list_ban_exemptions(config))
     for records in iter_batches(script_tables[BANS_TABLE_NAME].scan, RECORDS_PER_TABLE_SCAN_BATCH):
         for name, body in records:
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000

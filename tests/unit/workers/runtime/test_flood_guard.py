@@ -27,6 +27,7 @@ from workers.clusterer.table_adapters import create_script_table_adapter
 from workers.control.commands import CommandRegistry
 from workers.runtime.bans import SourceBanManager, create_ban_manager, create_flood_guard
 from workers.runtime.logs import Log
+from workers.settings.ban_exemptions import list_ban_exemptions
 from workers.settings.limits import FloodSettings
 from workers.settings.sections import Config
 from workers.system.clocks import monotonic_ms, wall_ms
@@ -275,6 +276,15 @@ def test_displaced_sources_are_counted(flood):
     for number in range(200):
         flood.count_passed(f"198.51.100.{number}", 1)
     assert flood.counters.get(counter_ids.SOURCES_EVICTED_FROM_FLOOD_TABLE) > 100
+
+
+def test_gateways_and_cluster_nodes_are_exempt_from_bans():
+    members = {"a": {"uri": "sip:192.0.2.1", "sources": ["198.51.100.0/24"]}, "b": {"uri": "sip:carrier.example"}}
+    cluster = {"bind": "tcp://10.0.0.1:5555", "peers": {"2": "tcp://10.0.0.2:5555"}, "insecure": True}
+    settings = {"gateways": {"carriers": {"members": members}}, "cluster": cluster, "node": {"secret": "s" * 32}}
+    exempt = TrustedNetworks(list_ban_exemptions(Config.model_validate(settings)))
+    hosts = ["192.0.2.1", "198.51.100.9", "10.0.0.2", "192.0.2.2", "10.0.0.3"]
+    assert [host for host in hosts if parse_source_key(host) in exempt] == hosts[:3]
 
 
 def test_flood_guard_is_built_from_settings(config, context, log, tmp_path):
