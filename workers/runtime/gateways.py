@@ -19,6 +19,7 @@ import orjson
 from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateRecord, GatewayStateStore
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.roles import RECORDER, derive_role
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
 from proxy.gateways.selection import SELECTION_ORDERS_BY_NAME
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 DISPATCHER_TABLE: Final = "dispatcher"  # table whose priority only sets the failover order
 DR_GATEWAYS_TABLE: Final = "dr_gateways"  # table whose gateways are selected by routing rules
 TABLES_WITH_ONE_GATEWAY_SET: Final = {DR_GATEWAYS_TABLE, "registrant"}  # tables that form a single gateway set
+_RECORDER_PROBE_S: Final = 5
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
 _SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
 
@@ -125,6 +127,12 @@ def _has_same_gateways(
     )
 
 
+def _select_probe_interval(name: str, gateway_set: settings.GatewaySetSettings) -> int:
+    """Return the seconds between a set's pings. Calls that must be recorded are admitted until a recorder is down."""
+    is_recorder = derive_role(name, gateway_set, frozenset()) == RECORDER
+    return _RECORDER_PROBE_S if is_recorder and "probe" not in gateway_set.model_fields_set else gateway_set.probe
+
+
 def build_gateway_set_definitions(
     sets: Mapping[str, settings.GatewaySetSettings], table_data: Mapping[str, Any], pools: PoolAddresses | None = None
 ) -> GatewaySetsByName:
@@ -143,7 +151,7 @@ def build_gateway_set_definitions(
     }
     proxied = {name: member for name, member in configured_gateways if member.outbound_proxy}
     for section_name, gateway_set in sets.items():
-        options = (gateway_set.order, gateway_set.probe, gateway_set.keep_uri)
+        options = (gateway_set.order, _select_probe_interval(section_name, gateway_set), gateway_set.keep_uri)
         if not gateway_set.table:
             members = []
             for name, member in gateway_set.members.items():

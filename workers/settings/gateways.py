@@ -218,7 +218,9 @@ class GatewaySetSettings(SettingsSection):
     """
 
     probe: Annotated[WholeSeconds, Field(ge=0, le=86_400)] = 30
-    """Interval between OPTIONS pings to an idle gateway. 0: no pings; only calls show whether it is up."""
+    """Interval between OPTIONS pings to an idle gateway. 0: no pings; only calls show whether it is up. The default
+    is 5 for a set whose `role` or name shows that it has recorders.
+    """
 
     silence: Annotated[Seconds, Field(ge=0.1, le=32)] = 4.0
     """Response timeout: fail over to the next gateway if no response arrives within this time."""

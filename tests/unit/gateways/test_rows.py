@@ -539,3 +539,11 @@ def test_empty_table_yields_empty_gateway_set():
     sets = {"a": GatewaySetSettings(table="dr_gateways")}
     assert build_gateway_set_definitions(sets, {"groups": {}})["a"].members == []
     assert build_gateway_set_definitions(sets, {}) == {}, "the table has not been read yet"
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "seconds"),
+    [("carriers", {}, 30), ("recorders", {}, 5), ("srs", {"role": "recorder"}, 5), ("recorders", {"probe": 30}, 30)],
+)
+def test_recorders_are_pinged_more_often_by_default(name, values, seconds):
+    assert build_gateway_set_definitions({name: GatewaySetSettings(**values)}, {})[name].probe_interval_s == seconds
