@@ -38,6 +38,7 @@ _TLS_VERSIONS: Final = {
     "1.3": ssl.TLSVersion.TLSv1_3,
 }
 DAY_S: Final = 86_400
+_OUTGOING_CIPHERS: Final = "DEFAULT:@SECLEVEL=2"
 _EXPIRY_WARNING_DAYS: Final = 14
 
 
@@ -404,6 +405,8 @@ def _client_context(
         context.verify_mode = ssl.CERT_NONE
     if pairs:
         pairs[0].load_into_context(context)
+    if "ciphers" not in settings.model_fields_set:  # the default list is for old phones that connect to us
+        context.set_ciphers(_OUTGOING_CIPHERS)
     return context
 
 

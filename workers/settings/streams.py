@@ -165,7 +165,8 @@ class TlsSettings(SettingsSection):
     """Minimum TLS version."""
 
     ciphers: StrictStr = "DEFAULT:@SECLEVEL=1"
-    """OpenSSL cipher list. The default supports desk phones from 2015. TLS 1.0 needs
+    """OpenSSL cipher list. The default supports desk phones from 2015, but outgoing connections need security level 2,
+    such as RSA keys of 2048 bits. A list of your own applies in both directions. TLS 1.0 needs
     `"ALL:!aNULL:!eNULL:@SECLEVEL=0"`.
     """
 

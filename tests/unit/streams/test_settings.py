@@ -143,6 +143,12 @@ def test_client_uses_the_first_certificate_and_the_configured_ciphers(pki: Path)
     handshake_in_memory(tls_contexts.server_contexts[0], tls_contexts.client)
 
 
+@pytest.mark.parametrize(("settings", "levels"), [({}, (1, 2)), ({"ciphers": "DEFAULT:@SECLEVEL=1"}, (1, 1))])
+def test_only_incoming_connections_accept_weak_keys_by_default(pki: Path, settings, levels) -> None:
+    tls_contexts = TlsContexts(TlsSettings(certificate=pki / "leaf.crt", key=pki / "leaf.key", **settings))
+    assert (tls_contexts.server_contexts[0].security_level, tls_contexts.client.security_level) == levels
+
+
 def test_1024_bit_key_is_accepted_if_the_ciphers_allow_it(tmp_path: Path) -> None:
     both = tmp_path / "both.pem"
     arguments = ("-newkey", "rsa:1024", "-nodes", "-subj", "/CN=old.test", "-keyout", "-")
