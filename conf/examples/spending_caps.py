@@ -64,8 +64,6 @@ async def refer(request: sipherd.Request) -> None:
 async def route_call(request: sipherd.Request, account: sipherd.User | None) -> None:
     """Ring registered phones, or call a carrier. `account` is None for a call from a carrier."""
     request.screen_caller_id()
-    if not request.is_same_domain:  # also a carrier, which the server trusts
-        request.remove_auto_answer()
     uri = request.uri
     is_emergency = uri.user in EMERGENCY_NUMBERS or str(uri).startswith("urn:service:sos")
     phones = request.lookup()

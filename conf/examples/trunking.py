@@ -90,8 +90,6 @@ async def call_customer(
     if not request.join_profile("trunk", customer.aor, limit=terms.channels):
         request.reply(486, "Trunk Full")
         return
-    if not payer:  # the server trusts a carrier
-        request.remove_auto_answer()
     if not request.is_anonymous:
         present(request, from_e164(to_e164(list_caller_numbers(request)[0], "digits"), terms.number_format))
     request.change_uri(user=number, host=customer.domain)

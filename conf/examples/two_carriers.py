@@ -25,8 +25,6 @@ async def route(request: sipherd.Request) -> None:
     if is_local_caller and not request.gateway and not await request.authorize():
         return
 
-    if not request.is_same_domain:  # also a carrier, which the server trusts
-        request.remove_auto_answer()
     if phones := request.lookup():
         if not request.transferred_by:
             request.screen_caller_id()
