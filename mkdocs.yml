@@ -49,7 +49,7 @@ nav:
   - Getting started:
       - Your first call, and a failover demo: first-call.md
       - A provider with two nodes: provider.md
-      - Subscriber features: service.md
+      - The telephone service: service.md
       - Everyday tasks: everyday-tasks.md
       - Installation: install.md
       - Docker, Podman and Kubernetes: containers.md

@@ -26,7 +26,7 @@ PRIVATE_BASES = {
     "RequestEditor": "proxy/api/public/request_editor.py",
     "RequestFields": "proxy/api/public/request_fields.py",
 }
-PLAIN_FUNCTIONS = ("parse_number",)
+PLAIN_FUNCTIONS = ("normalize_number", "parse_number", "service_settings")
 SPECIAL_METHODS = {"__getitem__", "__setitem__", "__delitem__", "__contains__", "__iter__"}
 
 
@@ -56,7 +56,7 @@ def _exports(file: str) -> Iterator[tuple[str, list[ast.stmt]]]:
             source = ROOT / f"{node.module.replace('.', '/')}.py"
             defined = _group_by_name(ast.parse(source.read_text()).body)
             for alias in node.names:
-                if not alias.name.isupper():
+                if alias.name in defined:
                     yield alias.name, [_with_inherited(each) for each in defined[alias.name]]
 
 

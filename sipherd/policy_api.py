@@ -33,10 +33,13 @@ from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.tasks.task import Task, TaskError
 from proxy.gateways.routes import Routes
 from proxy.numbers.home import Home
-from proxy.numbers.number import Number
+from proxy.numbers.number import Number, NumberClass
 from proxy.numbers.parsing import parse_number
+from proxy.numbers.written import normalize_number
 from proxy.sip.sdp import MediaStream
+from workers.policy.service_access import ServiceSettingError, service_settings
 from workers.runtime.task_resources import resource
+from workers.settings.service import ServiceSettings
 
 __all__ = [
     "Address",
@@ -51,6 +54,7 @@ __all__ = [
     "MediaStream",
     "NameAddr",
     "Number",
+    "NumberClass",
     "Party",
     "RelayResult",
     "Reply",
@@ -60,6 +64,8 @@ __all__ = [
     "SavedChanges",
     "Sdp",
     "Server",
+    "ServiceSettingError",
+    "ServiceSettings",
     "Snapshot",
     "SqlChange",
     "SqlResult",
@@ -75,6 +81,7 @@ __all__ = [
     "Validity",
     "Verdict",
     "every",
+    "normalize_number",
     "on_branch",
     "on_event",
     "on_every_request",
@@ -85,6 +92,7 @@ __all__ = [
     "parse_number",
     "password_source",
     "resource",
+    "service_settings",
     "task",
     "user_settings",
 ]

@@ -228,6 +228,18 @@ def test_the_product_has_three_floors():
     assert {path.parent.name for path in ROOT.glob("workers/*/__init__.py")} == {*PROCESSES, *SHARED_BY_PROCESSES}
 
 
+def test_service_uses_only_the_public_policy_api():
+    files = [path for path in sources() if module_name(path).startswith("sipherd.service")]
+    for path in files:
+        ours = [name for name in imports(path) if name.partition(".")[0] in ("proxy", "workers", "sipherd")]
+        assert [name for name in ours if name != "sipherd" and not name.startswith("sipherd.service")] == [], path
+        attributes = [node for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Attribute)]
+        private = {ast.unparse(node) for node in attributes if re.match("_(?!_|replace$)", node.attr)}
+        assert {name for name in private if not name.startswith("self._")} == set(), path
+    assert files
+    assert not (ROOT / "conf" / "provider.py").exists()
+
+
 def test_load_tests_import_nothing_from_the_tests():
     """The user agents and servers that both need are in loadtests/phones and loadtests/nodes."""
     assert [(path, name) for path, name in imports_from_tests() if path.parts[0] == "loadtests"] == []

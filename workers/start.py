@@ -162,7 +162,7 @@ def _dry_run_upgrade(config: Config, specs: list[ChildProcessSpec], state: Upgra
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     adopt_inherited_children(state, specs)
-    script = run_script(resources.policy_bytecode, config.routing.script)
+    script = run_script(resources.policy_bytecode, config.routing.script, config.service)
     check_compiled_policy(resources.policy_bytecode, script, config)
     if errors := [*find_unusable_libraries(script.find_libraries(only_required=True), config.routing.script)]:
         raise ConfigError(errors)

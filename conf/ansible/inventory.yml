@@ -6,6 +6,6 @@ sipherd:
   vars:
     ansible_user: root
     sipherd_package: "{{ lookup('fileglob', playbook_dir + '/../../dist/sipherd_*.deb') }}"
-    sipherd_policy: "{{ playbook_dir }}/../provider.py"
+    # sipherd_policy: "{{ playbook_dir }}/routing.py" # only if you replace steps of the service
     sipherd_virtual_ip: 192.0.2.100
     sipherd_carrier_password: secret

@@ -34,6 +34,7 @@
       when: inventory_hostname == source
       block:
         - name: Copy the policy
+          when: sipherd_policy is defined
           ansible.builtin.copy:
             src: "{{ sipherd_policy }}"
             dest: /etc/sipherd/routing.py

@@ -36,7 +36,7 @@ from loadtests.nodes.servers import (
 )
 from loadtests.nodes.setups import service_data, settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_NUMBER_PREFIX, replace_once
-from loadtests.nodes.tutorial import tutorial_policy
+from loadtests.nodes.tutorial import has_service_package, tutorial_policy
 from loadtests.phones.load_generator import TlsLoadGenerator, run_load_generator
 from loadtests.phones.tcp_tls_phones import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
@@ -283,7 +283,9 @@ class SipherdDeployment(Deployment):
         sections += settings.build_provider_benchmark_toml(
             services.gateway_address, DIALOG_CAPACITY + case.phone_count, auth
         )
-        return settings.add_spending(sections, case.phone_count) if case.server_setup_variant == "service" else sections
+        if case.server_setup_variant == "service":
+            return settings.add_service(sections, case.phone_count, has_service_package(self.source_root))
+        return sections
 
     def _write_policy_and_database(self, directory: Path) -> None:
         case, services = self.benchmark_case, self.helper_services

@@ -148,7 +148,7 @@ class NodeBenchmark(WorkerBenchmark):
             )
             sections = settings.build_provider_benchmark_toml(carrier, DIALOG_CAPACITY, _AUTH_SETTINGS)
             if self.kind.server_config_name == "service":
-                policy, sections = tutorial_policy(), settings.add_spending(sections, DIALOG_CAPACITY)
+                policy, sections = tutorial_policy(), settings.add_service(sections, DIALOG_CAPACITY)
         elif self.kind.server_config_name == "trunk":
             policy, sections = (settings.trunk_policy(), settings.trunk_settings(self.callee_hostport, DIALOG_CAPACITY))
         else:

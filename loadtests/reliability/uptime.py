@@ -56,12 +56,12 @@ _RESTARTED_NODE_NICENESS: Final = PRIORITY_BOOST_NICE_STEPS + 5
 _STATISTICS: Final = ("sipherd:restarts", "sipherd:reloads", "sipherd:stir_signed")
 # The saved exception ties the handler's frame, which lives as long as the call rings, into a cycle.
 _HANDLER_LINES: Final = """\
-    number = await ported_number(number)
+    dialled = await ported_number(dialled)
     if request.gateway:
         await request.verify_caller()
     request.attest("A" if caller else "C")
     document = minidom.parseString("<call>" + "<leg/>" * 50 + "</call>")
-    json.dumps({"number": number}, indent=2)
+    json.dumps({"number": dialled}, indent=2)
     try:
         int(document.documentElement.tagName)
     except ValueError as error:

@@ -35,6 +35,11 @@ class Home:
         return "" if self._plan is None else self._plan.region
 
     @property
+    def country_code(self) -> str:
+        """The country's calling code, such as "44", or ""."""
+        return "" if self._plan is None else self._plan.country_code
+
+    @property
     def area_code(self) -> str:
         """The area code without the trunk prefix, such as "20" for London; "" if there are no local numbers."""
         return (self._number and _find_area_code(self._number)) or self._area_code
@@ -60,6 +65,22 @@ class Home:
         home._area_code = self._area_code if plan is self._plan else ""
         home._number = number
         return home
+
+    def split_caller_id_prefix(self, dialled: str) -> tuple[bool | None, str]:
+        """Remove a prefix such as `*67` in North America or `141` in the UK from a dialled number.
+
+        Returns:
+            True if the prefix withholds the caller's number, False if it presents it, or None if there is none; and
+            what follows the prefix.
+
+        Example:
+            withholds, number = sipherd.Home("GB").split_caller_id_prefix(request.uri.user)
+        """
+        if self._plan is not None and dialled.startswith(self._plan.caller_id_prefixes):
+            for prefix, withholds in self._plan.withholds_by_prefix.items():
+                if dialled.startswith(prefix) and len(dialled) > len(prefix) + 1:
+                    return withholds, dialled[len(prefix) :]
+        return None, dialled
 
     def _find_plan(self, number: str) -> NumberingPlan | None:
         plans = find_plans(number[1:])

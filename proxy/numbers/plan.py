@@ -9,6 +9,7 @@ import re
 from functools import cache, cached_property
 from typing import Any, Final
 
+from proxy.numbers.caller_id_prefixes import list_caller_id_prefixes
 from proxy.numbers.number import Number, NumberClass
 from proxy.numbers.patterns import NO_MATCH, allow_beginnings, pattern_of
 
@@ -45,6 +46,8 @@ class NumberingPlan:
         self.trunk_prefix: str = metadata.national_prefix or ""
         self.lengths: tuple[int, ...] = metadata.general_desc.possible_length
         self.has_local_numbers = bool(self.trunk_prefix or metadata.general_desc.possible_length_local_only)
+        self.withholds_by_prefix = list_caller_id_prefixes(self.country_code)
+        self.caller_id_prefixes = tuple(self.withholds_by_prefix)
         self.international_prefix = re.compile(metadata.international_prefix or NO_MATCH)
         self.leading_digits = re.compile(metadata.leading_digits) if metadata.leading_digits else None
         self._prefix = re.compile(metadata.national_prefix_for_parsing or NO_MATCH)

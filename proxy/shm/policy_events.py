@@ -15,6 +15,7 @@ EVENT_NAMES: Final = (
     *("registered", "moved", "unregistered", "expired", "registration_refused"),
     *CALL_EVENT_NAMES,
     *("gateway_down", "gateway_up", "banned", "node_lost", "node_back"),
+    "emergency_call",
 )
 POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an event to a worker
 # A word in the table of periodic jobs; no job can have this name. The bits of the events lie above

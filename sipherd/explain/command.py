@@ -29,6 +29,7 @@ from sipherd.explain.watchdog import watch_calls
 from workers.policy.lint.errors import lint_script
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_script import compile_script
+from workers.policy.service_access import list_service_files
 from workers.runtime.revision import ConfigRevision
 from workers.settings.file import load_config
 from workers.settings.secret_values import NeededSecrets
@@ -40,6 +41,8 @@ from workers.tables.runtime_dir import CONTROL_SOCKET
 _HEADER_PATTERN: Final = re.compile(r"[\w.-]+ *:[^\r\n]*")
 _TERMINAL_PROGRESS_S: Final = 0.5
 _LOGGED_PROGRESS_S: Final = 10.0
+
+_UNTRACED_SERVICE_MODULES = ("base", "handlers", "user_settings")  # they decide nothing about the route
 
 
 @dataclass(frozen=True)
@@ -194,6 +197,8 @@ def _reject_lint_errors(sandbox: Sandbox, revision: ConfigRevision, snapshot: No
 def _read_sources(revision: ConfigRevision) -> dict[str, list[str]]:
     code = PolicyCode.decode(revision.policy_bytecode)
     files = [code.script.co_filename, *(file for file, _ in code.modules.values())]
+    if code.uses_service:
+        files += [str(file) for file in list_service_files() if file.stem not in _UNTRACED_SERVICE_MODULES]
     return {file: linecache.getlines(file) for file in files}
 
 

@@ -87,6 +87,7 @@ from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load_config
 from workers.settings.routing_rules import build_auth_rules
 from workers.settings.sections import Config
+from workers.settings.service import ServiceSettings
 from workers.settings.storage import DialogSettings
 from workers.system.iso_times import parse_iso_time
 from workers.tables.users import WRONG_PASSWORD_BUCKETS
@@ -267,6 +268,14 @@ def _dialog_settings_for_test(
     return settings.model_copy(update=options) if is_enabled else None
 
 
+def _load_test_config(settings: str | Path | None, service: Mapping[str, Any] | None) -> Config:
+    config = Config() if settings is None else load_config(Path(settings))
+    if service is None:
+        return config
+    with_service = config.model_copy(update={"service": ServiceSettings.model_validate(service)})
+    return with_service.add_what_the_service_needs()
+
+
 def _build_datagram(head: list[str], body: bytes | str) -> bytes:
     """Join header lines, Content-Length and a body into a datagram."""
     data = as_bytes(body)
@@ -294,6 +303,7 @@ class PolicyKit:
         profiles: Sequence[str] | None = None,
         gateways: Mapping[str, Mapping[str, Any]] | None = None,
         routes: Mapping[str, Sequence[str]] | None = None,
+        service: Mapping[str, Any] | None = None,
     ) -> None:
         """Load a policy into a simulated proxy.
 
@@ -303,8 +313,9 @@ class PolicyKit:
         `profiles` names per-value dialog profiles and enables dialog
         tracking. `gateways` defines gateway sets by name, as in [gateways], and also enables dialog
         tracking. `routes` lists the gateway names for each prefix, in order, as dr_rules does.
+        `service` has the settings of [service].
         """
-        config = Config() if settings is None else load_config(Path(settings))
+        config = _load_test_config(settings, service)
         options = {} if settings is None else fake_worker_options(config)
         if domains is not None:
             options["domains"] = tuple(domain.encode() for domain in domains)
@@ -312,7 +323,7 @@ class PolicyKit:
             options["listeners"] = tuple(listeners)
         directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
         self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
-        policy = load_policy(Path(script or config.routing.script))
+        policy = load_policy(Path(script or config.routing.script), config.service)
         self.world = FakeWorker(
             directory,
             policy,
@@ -331,7 +342,7 @@ class PolicyKit:
         self._address_table_rows: list[list[bytes | None]] = []
         self._dialplan_rows: list[list[bytes | None]] = []
         self._install_fakes(directory, None if settings is None else config.metrics.counters)
-        if settings is not None:
+        if settings is not None or service is not None:
             apply_config(config, self.world, directory, self.web.answers)
         start_periodic_tasks(self.world)
         self._policy_tasks = PolicyEventHandlers(self.world.worker)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from loadtests.nodes.tutorial import service_for
 from loadtests.reliability.ledger.agent import Transaction, UserAgent
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.features.toll_fraud_agents import CARRIER, PASSWORD, SERVER, VOICEMAIL, Agent, Site
@@ -20,6 +22,9 @@ _TASK_STAND_INS = {"carrier_for": None, "enum_lookup": None, "read_password": PA
 def write_needed_settings(policy: str, gateway_settings: str) -> str:
     """Return the settings without which a policy cannot run: its users, gateway sets, tables and profiles."""
     lines = ['node.domains = ["example.com", "example.net"]', f'listen.udp = ["{SERVER}:5060"]']
+    if service := service_for(policy):
+        lines += [f"service.{name} = {json.dumps(value)}" for name, value in service.items()]
+        policy += 'request.authorize()\nrelay_to("carriers", "mobile", "voicemail")'  # what it needs or may use
     if "add_path(" in policy:  # the PBX behind an edge proxy authenticates
         lines.append("node.protected_mode = false")
     elif re.search(r"\.(authorize|save|lookup)\(", policy):

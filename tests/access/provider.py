@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from loadtests.machine.certificates import generate_certificate
+from loadtests.nodes.tutorial import service_for
 from proxy.core.default_checks import DefaultChecks
 from proxy.dialog.view import DialogView
 from proxy.features.b2bua.other_sites import OPERATIONS
@@ -117,6 +118,7 @@ class Provider:
             users=dict.fromkeys(users, PASSWORD) if has_auth else None,
             profiles=["caller", "trunk", "international", "prepaid"] if is_tracked else None,
             gateways=sets if is_tracked else None,
+            service=service_for(policy),
         )
         if has_auth:
             kit.add_address(1, CARRIER)

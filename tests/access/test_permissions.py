@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.tutorial import tutorial_policy
 from proxy.features.access import branch_check, guard, owner
 from proxy.features.access.permissions import PERMISSIONS, Action, Role
 from proxy.features.b2bua import consultation, parking
@@ -22,6 +23,7 @@ from tests.support.sizes import IS_FULL_SIZE, sized
 
 OPEN_POLICY = Path(__file__).with_name("open_policy.py").read_text()
 POLICIES = {path.stem: path.read_text() for path in sorted((ROOT / "conf").rglob("*.py"))}
+POLICIES["provider"] = tutorial_policy()
 WITH_INTERCOM = ["routing", "provider", "residential", "two_carriers", "spending_caps", "mobile", "office"]
 
 

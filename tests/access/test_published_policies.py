@@ -245,7 +245,7 @@ def test_policy_passes_every_trial(start, policy):
 
 @pytest.mark.parametrize(
     "name",
-    ["README.md-1", "provider.py", "residential.py", "two_carriers.py", "recipes.md-1", "careless", "every request"],
+    ["README.md-1", "service", "residential.py", "two_carriers.py", "recipes.md-1", "careless", "every request"],
 )
 def test_complete_service_connects_honest_callers(start, name):
     site = start({**POLICIES, "careless": CARELESS, "every request": EVERY_REQUEST}[name])
@@ -258,7 +258,7 @@ def test_complete_service_connects_honest_callers(start, name):
     assert AUTO_ANSWER.encode() in reaches(site.ann, BOB, site.bob, AUTO_ANSWER)[0]
 
 
-@pytest.mark.parametrize("name", ["README.md-1", "provider.py", "recipes.md-1"])
+@pytest.mark.parametrize("name", ["README.md-1", "service", "recipes.md-1"])
 def test_user_of_a_second_tenant_is_called_and_no_extension_captures_an_emergency_call(start, name):
     site = start(POLICIES[name])
     site.kit.users.passwords["112@example.com"] = "secret"
@@ -303,7 +303,7 @@ def test_carriers_call_reaches_voicemail_and_the_forward_of_a_user(start):
     site = start(WITH_SERVERS)
     site.bob.status = 486
     assert reaches(site.carrier, BOB, site.voicemail)
-    site = start(POLICIES["provider.py"])
+    site = start(POLICIES["service"])
     site.kit.users.settings[site.bob.aor.removeprefix("sip:")] = {"forward_always": LANDLINE}
     assert reaches(site.spare, BOB, site.carrier)
 

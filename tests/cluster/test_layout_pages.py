@@ -205,7 +205,7 @@ def test_tutorials_pair_grows_by_a_second_one(create_machines):
     """The servers start afterwards, because `--restart` needs systemd."""
     machines = create_machines([f"192.0.2.{host}" for host in range(10, 14)])
     first, second, third, fourth = machines.nodes
-    first.config_path.write_text(read_toml("provider.md") + SMALL)
+    first.config_path.write_text(f'{read_toml("provider.md")}{SMALL}[routing]\nscript = "routing.py"\n')
     (first.directory / "routing.py").write_text(tutorial_policy())
     generate_certificate(first.directory)
     for suffix in ("crt", "key"):

@@ -34,7 +34,8 @@ class Provider:
             stack.callback(transport.close)
             self.gateways[name] = AutoReplyUserAgent("", transport)
         config = pair.nodes[0].config_path
-        config.write_text(config.read_text().replace("[dialog]", "[dialog]\ndelete_delay = 1"))
+        text = config.read_text().replace("[dialog]", "[dialog]\ndelete_delay = 1")
+        config.write_text(text.replace("[service]", '[service]\nemergency_prefixes = { hamburg = "+4940198" }'))
         pair.start()
         rows = "".join(f"{user},{PASSWORDS[user]}\n" for user in (CAROL, OFFLINE))
         pair.standby.sipherd("sipherd db import -", f"username,password\n{rows}")

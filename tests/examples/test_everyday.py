@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
+from loadtests.nodes.tutorial import read_code_blocks, service_for, tutorial_policy
 from sipherd.testing import PolicyKit
 from sipherd.testing.fake_worker import Sent
 from tests.support.calls.transcript import EXAMPLES
@@ -32,9 +32,8 @@ METHODS = ("SUBSCRIBE", "MESSAGE", "OPTIONS", "NOTIFY", "PUBLISH", "REFER", "INF
 
 @pytest.fixture
 def provider_kit(tmp_path):
-    """The two files of docs/provider.md."""
-    (tmp_path / "sipherd.toml").write_text(tutorial_config())
-    (tmp_path / "routing.py").write_text(tutorial_policy())
+    """The configuration of docs/provider.md."""
+    (tmp_path / "sipherd.toml").write_text(read_code_blocks("toml")[0])
     certificate(tmp_path, "sip.example.com", stem="tls")
     return PolicyKit(settings=tmp_path / "sipherd.toml", users={f"+4930555{n}": "secret" for n in (100, 200, 900)})
 
@@ -88,7 +87,8 @@ def test_common_situation_causes_no_500(tmp_path, policy, situation):
     routes = {"": ["north", "south"]}
     sets = {name: CARRIERS for names in GATEWAY_SET_NAME.findall(policy) for name in names if name}
     sets.setdefault("carriers", CARRIERS)  # used by the routes
-    kit = PolicyKit(script, users=users, profiles=["caller", "trunk"], gateways=sets, routes=routes)
+    sets |= dict.fromkeys(("mobile", "voicemail"), CARRIERS) if (service := service_for(policy)) else {}
+    kit = PolicyKit(script, users=users, profiles=["caller", "trunk"], gateways=sets, routes=routes, service=service)
     kit.database.script("""
         CREATE TABLE routes (prefix TEXT, gateway TEXT, cost INTEGER);
         CREATE TABLE sipusers (name TEXT, secret TEXT);

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.tutorial import service_for
 from sipherd.testing import PolicyKit
 from tests.support.policy_text import EVERY_REQUEST
 from tests.support.published_policies import read_published_policies
@@ -53,6 +54,7 @@ def forwarded_abuse(script: Path) -> list[str]:
         users={"alice": "secret"},
         profiles=["caller", "trunk", "international"],
         gateways={name: {"members": {name: {"uri": f"sip:{host}"}}} for name, host in GATEWAY_SETS.items()},
+        service=service_for(script.read_text()),
     )
     kit.register("sip:bob@example.com", "sip:bob@192.0.2.2:5060")
     server_address = kit.world.worker.server_identity.listeners[0].hostport.decode()
@@ -82,7 +84,7 @@ def warned_lines(script: Path) -> list[int]:
 
 
 def test_policies_of_the_manual_and_of_conf_are_found():
-    assert {"routing.py", "residential.py", "policy.md-1", "provider.py"} <= POLICIES.keys()
+    assert {"routing.py", "residential.py", "policy.md-1", "service"} <= POLICIES.keys()
 
 
 @pytest.mark.parametrize("name", POLICIES)

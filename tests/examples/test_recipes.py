@@ -70,7 +70,7 @@ def start(tmp_path):
 @pytest.mark.parametrize("heading", RECIPES)
 def test_recipe_runs_with_the_tutorials_configuration_and_rejects_outsiders(start, tmp_path, heading):
     certificate(tmp_path, "sip.example.com", stem="tls")
-    server = start(heading, tutorial_config())
+    server = start(heading, tutorial_config(has_service=False))
     assert server.dial(BOB).line.startswith("INVITE")
     stranger = server.kit.request("INVITE", aor(OUTSIDER), caller="sip:eve@example.org", source="198.51.100.9:5060")
     assert invites(stranger + server.call_in(MOBILE)) == []

@@ -1,4 +1,4 @@
-"""The subscriber features of the tutorial's policy (docs/service.md), each with its payer, caller ID and limits."""
+"""The subscriber features of the tutorial's service (docs/service.md), each with its payer, caller ID and limits."""
 
 from __future__ import annotations
 
@@ -46,9 +46,10 @@ def provider(tmp_path):
         ("015112345678", f"south {MOBILE}"),
         ("00390669881", "north +390669881"),
         ("116117", "north 116117"),
+        ("11833", 403),
         ("555200", EVE),
         ("555103", f"box {OFFLINE}"),
-        *((each, 404) for each in ("555199", "11833", "12", "nobody", "+9991234567", "+", "0" * 30, "+4" + "9" * 300)),
+        *((each, 404) for each in ("555199", "12", "nobody", "+9991234567", "+", "0" * 30, "+4" + "9" * 300)),
     ],
 )
 def test_numbers_as_users_dial_them(provider, dialled, expected):
@@ -301,11 +302,12 @@ def test_intercom_stays_within_the_tenant(provider, caller, target, is_kept):
 # -- outgoing calls ---------------------------------------------------------------------------------
 
 NUMBERS_BY_CLASS = {
-    "national": [LANDLINE, "115"],
+    "national": [LANDLINE],
     "mobile": [MOBILE],
     "international": ["+12125550100", "0033142685300"],
-    "premium": [PREMIUM, "09001234567890", "+4909001234567", "01371234567", "0103309001234", "+190055512345"],
+    "premium": [PREMIUM, "09001234567890", "+4909001234567", "01371234567", "+190055512345"],
     "satellite": ["+881612345678", "00870773111632"],
+    "unknown": ["0103309001234", "11833"],
 }
 
 
@@ -315,10 +317,10 @@ def test_barring_by_class(provider, name):
         return {provider.dial(number).line == "403 Number barred" for number in NUMBERS_BY_CLASS[name]}
 
     provider.set(ALICE, call_limit=99)
-    assert dial_all() == {name in ("premium", "satellite")}
+    assert dial_all() == {name in ("premium", "satellite", "unknown")}
     provider.set(ALICE, barred=[name])
     assert dial_all() == {True}
-    provider.set(ALICE, barred=[])
+    provider.set(ALICE, barred=[], allowed=["premium", "satellite", "unknown"])
     assert dial_all() == {False}
 
 

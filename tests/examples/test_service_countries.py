@@ -1,150 +1,161 @@
-"""The tutorial's policy outside Germany, and for tenants whose users are extensions."""
+"""The service in every country, from settings alone."""
 
 from __future__ import annotations
 
-import re
-
-import phonenumbers
 import pytest
 
-from loadtests.nodes.tutorial import tutorial_policy
-from proxy.errors import ConfigError
-from tests.support.features.provider_kit import ALICE, BOB, EVE, LANDLINE, NORTH, Provider, diversions, where
-from tests.support.published_policies import read_published_policies
+import sipherd
+from tests.support.example_numbers import COUNTRIES, e164, list_classes, list_domestic_forms, list_examples
+from tests.support.features.service_site import GATEWAYS, ServiceSite, address_in
 
-EXTENSION, COLLEAGUE = "100", "101"
-OWN_NUMBER, SECOND_NUMBER, MAIN_NUMBER = "+498977700", "+498977600", "+498977000"
-
-
-def policy_for(country):
-    return tutorial_policy().replace('"DE", "030"', f'"{country}", ""')
+SAMPLE = ("US", "GB", "FR", "IT", "BR", "IN", "AU", "RU")
+CHICAGO, LONDON, MANCHESTER, PARIS = "+13125550100", "+442079460100", "+441614960100", "+33199001234"
+SYDNEY, MUMBAI = "+61255501234", "+912223456789"
+EXPENSIVE = {"premium", "personal"}
 
 
-@pytest.mark.parametrize(
-    ("country", "general", "others"),
-    [
-        ("GB", "112", "999"),
-        ("FR", "112", "15 17 18"),
-        ("IT", "112", "113 115 118"),
-        ("BR", "112", "190 192 193"),
-        ("IN", "112", "100 101 102"),
-        ("AU", "000", "106"),
-        ("US", "911", ""),
-        ("JP", "110", "119"),
-        ("DE", "112", "110"),
-    ],
-)
-def test_emergency_numbers_of_the_country_pass_a_suspension_with_the_caller_id(tmp_path, country, general, others):
-    provider = Provider(tmp_path, policy_for(country), suspended=[ALICE])
-    for number in (general, *others.split(), "112", "911"):
-        invite = provider.dial(number, Privacy="id")
-        assert (where(invite), invite.header("Privacy")) == (f"north {number}", None)
-    assert where(provider.dial("urn:service:sos")) == f"north {general}"
-    assert where(provider.dial("998")) == 403
+def list_wrong_routes(country: str) -> list[tuple]:
+    """Dial the examples of a country and of the next one as three users, and its emergency numbers as a fourth."""
+    site = ServiceSite(country, defaults={"call_limit": 999})
+    plain = site.add("plain", has_phone=False)
+    at_home = site.add("at-home", has_phone=False, barred=["international"], allowed=[*EXPENSIVE])
+    capped = site.add("capped", has_phone=False, daily_cents=0)
+    site.users.suspended.add(blocked := site.add("blocked", has_phone=False, call_limit=0, withhold_number=True))
+    trials = [
+        (blocked, form, number) for number in sipherd.Home(country).emergency_numbers for form in (number, f"{number}#")
+    ]
+    abroad = COUNTRIES[COUNTRIES.index(country) - 1]
+    calls = [(example, list_domestic_forms(example)) for example in list_examples(country)]
+    calls += [(example, [e164(example)]) for example in list_examples(abroad)]
+    for example, forms in calls:
+        number, classes = e164(example), list_classes(example, country)
+        trials += [(plain, form, None if classes & EXPENSIVE else number) for form in forms]
+        trials.append((at_home, forms[-1], None if "international" in classes else number))
+        trials.append((capped, forms[-1], number if classes == {"national", "toll_free"} else None))
+    results = [(user, form, site.reached(site.dial(user, form)), number) for user, form, number in trials]
+    return [each for each in results if each[2] != (f"carriers {each[3]}" if each[3] else 403)]
 
 
-def test_emergency_number_of_another_country_is_an_extension(tmp_path):
-    provider = Provider(tmp_path)
-    provider.users.aliases["sip:999@example.com"] = f"sip:{BOB}@example.com"
-    assert where(provider.dial("999")) == BOB
-
-
-def test_countries_that_share_a_code_are_international_to_each_other():
-    exec(compile(tutorial_policy(), "provider.py", "exec", dont_inherit=True), policy := {"__name__": "policy"})
-    shared = [regions for regions in phonenumbers.COUNTRY_CODE_TO_REGION_CODE.values() if len(regions) > 1]
-    for home, called in ((home, called) for regions in shared for home in regions for called in regions):
-        policy.update(COUNTRY=home, COUNTRY_PREFIX=f"+{phonenumbers.country_code_for_region(home)}")
-        policy["ORDINARY"] = policy["compile_ordinary_numbers"](home)
-        example = phonenumbers.example_number(called)
-        number = phonenumbers.format_number(example, phonenumbers.PhoneNumberFormat.E164)
-        expected = "national" if phonenumbers.is_valid_number_for_region(example, home) else "international"
-        assert policy["classify"](number) == {expected}, (home, number)
-
-
-@pytest.mark.parametrize(
-    ("country", "reached", "barred"),
-    [
-        ("US", "+13125550142 +18005550142", "+18765550123 +18095550123 +1876555012399 +14165550123"),
-        ("CA", "+14165550123 +18005550142", "+13125550142 +14735550123"),
-        ("RU", "+74951234567", "+77012345678"),
-    ],
-)
-def test_barring_of_international_calls_covers_a_shared_country_code(tmp_path, country, reached, barred):
-    provider = Provider(tmp_path, policy_for(country))
-    provider.set(ALICE, barred=["international"])
-    assert [where(provider.dial(number)) for number in barred.split()] == [403] * len(barred.split())
-    assert [where(provider.dial(number)) for number in reached.split()] == [f"north {n}" for n in reached.split()]
+@pytest.mark.parametrize("countries", [SAMPLE, pytest.param(COUNTRIES, marks=pytest.mark.slow)], ids=["sample", "all"])
+def test_example_numbers_and_emergency_numbers_reach_the_carrier_unless_they_are_barred(countries):
+    assert {country: wrong for country in countries if (wrong := list_wrong_routes(country))} == {}
 
 
 @pytest.fixture
-def tenant(tmp_path):
-    provider = Provider(tmp_path, extensions=[EXTENSION, COLLEAGUE])
-    for alias in ("21", OWN_NUMBER, SECOND_NUMBER):
-        provider.users.aliases[f"sip:{alias}@example.com"] = f"sip:{EXTENSION}@example.com"
-    provider.set(COLLEAGUE, caller_id=MAIN_NUMBER)
-    yield provider
-    assert provider.count("sipherd:policy_errors") == 0
+def site():
+    """A provider in the US, with customers in other countries too."""
+    site = ServiceSite("US", numbers=["+131255501"], defaults={"call_limit": 99})
+    for user in (CHICAGO, LONDON, MANCHESTER, PARIS, SYDNEY, MUMBAI):
+        site.add(user)
+    yield site
+    assert site.count("sipherd:policy_errors") == 0
 
 
-def caller_ids(invite):
-    return {re.search("sip:([^@]*)", invite.header(name))[1] for name in ("From", "P-Asserted-Identity")}
+def test_region_and_area_code_are_those_of_the_caller(site):
+    expected = {
+        (CHICAGO, "1 202 555 0142"): "carriers +12025550142",
+        (CHICAGO, "2025550142#"): "carriers +12025550142",
+        (CHICAGO, "5550242"): "carriers +13125550242",
+        (CHICAGO, "5550142"): 404,  # ours, and unassigned
+        (CHICAGO, "011442079460100"): LONDON,
+        (CHICAGO, "20000"): 404,
+        (CHICAGO, "999"): 404,
+        (LONDON, "79460123"): "carriers +442079460123",
+        (LONDON, "118118"): 403,
+        (MANCHESTER, "4960123"): "carriers +441614960123",
+        (MANCHESTER, "999"): "carriers 999",
+        (MANCHESTER, "urn:service:sos"): "carriers 112",
+        (SYDNEY, "1800123456"): "carriers +611800123456",
+        (SYDNEY, "000"): "carriers 000",
+    }
+    assert {call: site.reached(site.dial(*call)) for call in expected} == expected
+    assert [site.reached(site.call_in(each)) for each in ("3125550100", "13125550100", CHICAGO)] == [CHICAGO] * 3
 
 
-@pytest.mark.parametrize(("user", "public"), [(EXTENSION, OWN_NUMBER), (COLLEAGUE, MAIN_NUMBER)])
-def test_extension_presents_its_public_number_only_outside_its_tenant(tenant, user, public):
-    seen = [caller_ids(tenant.dial(number, user)) for number in ("112", LANDLINE, EVE, BOB, "*97")]
-    assert seen == [{public}] * 3 + [{user}] * 2
-
-
-@pytest.mark.parametrize("number", ["112", LANDLINE])
-@pytest.mark.parametrize(("claimed", "public"), [(SECOND_NUMBER, SECOND_NUMBER), ("21", OWN_NUMBER)])
-def test_extension_may_choose_another_of_its_public_numbers(tenant, number, claimed, public):
-    invite = tenant.dial(number, EXTENSION, **{"P-Preferred-Identity": f"<sip:{claimed}@example.com>"})
-    assert caller_ids(invite) == {public}
-
-
-def test_withheld_extension_is_asserted_to_the_carrier_by_its_public_number(tenant):
-    assert caller_ids(tenant.dial(LANDLINE, EXTENSION, Privacy="id")) == {"anonymous", OWN_NUMBER}
-
-
-def test_forwarded_call_names_both_extensions_by_their_public_numbers(tenant):
-    tenant.set(EXTENSION, forward_always=LANDLINE)
-    invite = tenant.dial(EXTENSION, COLLEAGUE)
-    assert (caller_ids(invite), diversions(invite)) == ({MAIN_NUMBER}, [f"{OWN_NUMBER} unconditional"])
-
-
-def test_emergency_call_of_an_extension_is_connected_while_the_database_is_down(tenant):
-    tenant.users.away = True
-    assert where(tenant.dial("112", EXTENSION)) == "north 112"
-
-
-def test_callback_to_the_main_number_also_rings_the_extension_that_has_presented_it(tenant):
-    tenant.users.aliases[f"sip:{MAIN_NUMBER}@example.com"] = f"sip:{BOB}@example.com"
-    tenant.set(BOB, do_not_disturb=True)
-    assert where(tenant.call_in(MAIN_NUMBER)) == f"box {BOB}"
-    tenant.answer(tenant.dial("112", COLLEAGUE), 200)
-    sent = tenant.request("INVITE", f"sip:{MAIN_NUMBER}@192.0.2.10", caller="sip:112@x.example", source=f"{NORTH}:5060")
-    ringing = {each.to.host.decode() for each in sent if each.message.is_request}
-    assert ringing == {tenant.phones[BOB], tenant.phones[COLLEAGUE]}
-
-
-def test_withheld_call_does_not_name_the_callers_tenant(tenant):
-    assert b"example.com" not in tenant.dial(EVE, EXTENSION, Privacy="id").data
+def test_barring_of_international_calls_covers_the_caribbean_and_unbars_nothing(site):
+    site.set(CHICAGO, barred=["international"])
+    barred = ("18765550123", "8095550123", "+1876555012399", "4165550123", "19005550123", "011881612345678")
+    assert {site.reached(site.dial(CHICAGO, number)) for number in barred} == {403}
+    site.set(CHICAGO, barred=[], allowed=["premium"])
+    assert [site.reached(site.dial(CHICAGO, number)) for number in barred[-2:]] == ["carriers +19005550123", 403]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "message"),
+    ("user", "numbers"),
+    [(CHICAGO, "988 711"), (LONDON, "111 101 116123"), (PARIS, "114 115 119 191 196 197 116117"), (MUMBAI, "1098")],
+)
+def test_helplines_pass_barring_the_cap_and_a_suspension(site, user, numbers):
+    site.users.suspended.add(user)
+    assert site.reached(site.dial(user, "+12025550142")) == 403
+    site.set(user, barred=["national", "toll_free"], daily_cents=0)
+    assert [site.reached(site.dial(user, x)) for x in numbers.split()] == [f"carriers {x}" for x in numbers.split()]
+
+
+@pytest.mark.parametrize(
+    ("user", "withhold", "present", "number", "emergency"),
+    [(CHICAGO, "*67", "*82", "2025550142", "911"), (LONDON, "141", "1470", "02079460123", "999")],
+)
+def test_prefix_withholds_or_presents_the_number_for_one_call(site, user, withhold, present, number, emergency):
+    def shown(dialled: str) -> bool:
+        sent = site.dial(user, dialled)
+        assert address_in(sent, "P-Asserted-Identity").startswith(user)
+        assert site.reached(sent).endswith(emergency if dialled.endswith(emergency) else number[1:])
+        return address_in(sent, "From").startswith(user)
+
+    assert [shown(number), shown(withhold + number), shown(withhold + emergency)] == [True, False, True]
+    site.set(user, withhold_number=True)
+    assert [shown(number), shown(present + number), shown(emergency)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("user", "on", "off", "setting", "value"),
     [
-        ('"+4930555"', '"030555"', "030555 lacks"),
-        ('"+49900"', '"0900"', "0900 lacks"),
-        ('"+4915",', '"15",', "15 lacks"),
+        (CHICAGO, "*722025550142", "*73", "forward_always", "+12025550142"),
+        (CHICAGO, "*905550242#", "*91", "forward_busy", "+13125550242"),
+        (CHICAGO, "*78", "*79", "do_not_disturb", True),
+        (CHICAGO, "*77", "*87", "reject_anonymous", True),
+        (LONDON, "*21*07400123456", "*21*0", "forward_always", "+447400123456"),
+        (LONDON, "*67*79460123#", "#67#", "forward_busy", "+442079460123"),
+        (LONDON, "*26", "*26*0", "do_not_disturb", True),
     ],
 )
-def test_prefix_without_a_country_code_is_rejected(tmp_path, old, new, message):
-    with pytest.raises(ConfigError, match=message):
-        Provider(tmp_path, tutorial_policy().replace(old, new, 1))
+def test_star_codes_follow_the_country_and_need_no_hash_key(site, user, on, off, setting, value):
+    for code, expected in ((on, value), (off, type(value)())):
+        assert site.reached(site.dial(user, code)) == "voicemail saved"
+        assert site.users.settings[f"{user}@example.com"] == {setting: expected}
 
 
-def test_unknown_country_is_rejected_in_any_policy(tmp_path):
-    with pytest.raises(ConfigError, match='ISO 3166, such as "GB", not "UK"'):
-        Provider(tmp_path, read_published_policies()["README.md-1"].replace('"GB"', '"UK"'))
+def test_no_forward_reaches_an_emergency_number_of_the_users_country(site):
+    assert site.reached(site.dial(LONDON, "*21*999")) == 484
+    site.set(LONDON, forward_always="999")
+    assert site.reached(site.call_in(LONDON)) == f"voicemail {LONDON}"
+
+
+def test_extension_wins_only_over_an_emergency_number_of_another_country(site):
+    assert site.reached(site.dial(MUMBAI, "100")) == "carriers 100"
+    site.add("100")
+    site.add("911")
+    assert [site.reached(site.dial(MUMBAI, number)) for number in ("100", "911")] == ["100", "carriers 911"]
+
+
+def test_caller_is_anonymous_by_display_name_but_not_if_the_number_is_unavailable(site):
+    site.set(CHICAGO, reject_anonymous=True)
+    senders = '"Anonymous" <sip:+12025550177@carrier.example>', "<sip:unavailable@unknown.invalid>"
+    assert [site.reached(site.call_in(CHICAGO, From=f"{each};tag=1")) for each in senders] == [433, CHICAGO]
+
+
+def test_carriers_alone_are_enough():
+    site = ServiceSite("GB", gateways={"carriers": GATEWAYS["carriers"]})
+    site.add(LONDON)
+    ringing = site.call_in(LONDON)[-1]
+    site.answer(ringing, 180)
+    assert site.advance(40) == [], "nothing else could take the call, so it rings on"
+    assert site.reached(site.answer(ringing, 603)) == 486
+    assert [site.reached(site.dial(LONDON, "*26")), site.reached(site.call_in(LONDON))] == [603, 486]
+    assert [site.reached(site.dial(LONDON, x)) for x in ("07400123456", "1571")] == ["carriers +447400123456", 404]
+
+
+def test_emergency_gateways_come_before_the_carriers():
+    site = ServiceSite("US", gateways=GATEWAYS | {"emergency": "203.0.113.9"})
+    sent = site.dial(site.add(CHICAGO), "911")
+    assert [site.reached(sent), site.reached(site.answer(sent[-1], 503))] == ["emergency 911", "carriers 911"]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from loadtests.nodes.tutorial import tutorial_config
+from loadtests.nodes.tutorial import read_code_blocks
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 
@@ -24,7 +24,7 @@ def list_defaults(model: type[BaseModel], section: str, values: dict) -> list[st
     return [f"{section}.{name}" for name in same]
 
 
-@pytest.mark.parametrize("text", [*FILES.values(), tutorial_config()], ids=[*FILES, "tutorial"])
+@pytest.mark.parametrize("text", [*FILES.values(), read_code_blocks("toml")[0]], ids=[*FILES, "tutorial"])
 def test_file_has_only_what_differs_from_the_defaults(text):
     settings, found = tomllib.loads(text), []
     for name, values in settings.pop("gateways", {}).items():

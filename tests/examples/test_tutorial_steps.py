@@ -10,10 +10,10 @@ from loadtests.nodes.servers import PROJECT_ROOT
 from loadtests.nodes.tutorial import read_code_blocks
 from tests.support.servers.provider import GUIDE
 
-MAX_STEPS = 15
+MAX_STEPS = 14
 
 
-def test_pair_needs_at_most_15_steps_and_no_edit():
+def test_pair_needs_at_most_14_steps_and_no_edit():
     set_up = GUIDE[: GUIDE.index("The pair is complete")]
     files = re.findall(r"(?m)^`([\w.]+)`:$", set_up)
     lines = re.findall(r"(?m)^    (\S.*)", re.sub(r"(?s)```.*?```", "", set_up))

@@ -9,7 +9,7 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.cdr_file import read_cdr_file
-from loadtests.nodes.tutorial import lift_barring
+from loadtests.nodes.tutorial import edit_step, replace_patterns, tutorial_policy
 from tests.support.features.toll_fraud_agents import ALICE, BOB, DAVE, PASSWORD, PREMIUM, Agent
 from tests.support.servers.process_harness import wait_for
 from tests.support.servers.provider import SOUTH, VOICEMAIL, Machine
@@ -49,15 +49,13 @@ def provider(tmp_path: Any) -> Iterator[Provider]:
     machine = Machine(tmp_path / "server", "127.0.1.10", find_free_port(4))
     site = Provider(machine)
     machine.run_sections("Install", "Configure")
-    for name, old, new in (
-        ("sipherd.toml", "[dialog]", "[dialog]\ndelete_delay = 0"),
-        ("sipherd.toml", "calls = 30", "enabled = false"),  # the test does not simulate "north"
-        ("routing.py", "request.park(dialled)", "request.park(dialled, timeout=1)"),
-    ):
-        file = machine.cwd / name
-        assert old in file.read_text()
-        file.write_text(file.read_text().replace(old, new))
-    (machine.cwd / "routing.py").write_text(lift_barring((machine.cwd / "routing.py").read_text()))
+    config = machine.cwd / "sipherd.toml"
+    defaults = 'defaults = { allowed = ["premium"], daily_cents = 1_000_000_000 }'  # limits would hide a toll fraud
+    changes = ("calls = 30", "enabled = false"), (r"\[service\]", f"[service]\n{defaults}")  # north is not simulated
+    additions = '[dialog]\ndelete_delay = 0\n[routing]\nscript = "routing.py"\n'
+    config.write_text(replace_patterns(config.read_text(), *changes) + additions)
+    policy = edit_step(tutorial_policy(), "park_or_retrieve", (r"\.park\(slot", r"\g<0>, timeout=1"))
+    (machine.cwd / "routing.py").write_text(policy)
     create_tables(url := f"sqlite:///{machine.directory}/var/lib/sipherd/sipherd.db")
     for user in (ALICE, BOB, DAVE):
         add_user(url, user, "example.com", "example.com", PASSWORD)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from loadtests.nodes.tutorial import tutorial_policy
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -15,8 +17,8 @@ def read_published_policies() -> dict[str, str]:
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]:
         blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page.read_text())
         sources |= {f"{page.name}-{number}": text for number, text in enumerate(blocks, 1)}
-    return {
+    return {"service": tutorial_policy()} | {
         name: text
         for name, text in sources.items()
-        if re.search(r"(?m)^@sipherd\.on_request\(", text) and "@sipherd.on_every" not in text
+        if re.search(r"(?m)^(@sipherd\.on_request\(|@install)", text) and "@sipherd.on_every" not in text
     }

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final
 
+from proxy.numbers.home import Home
 from proxy.numbers.parsing import parse_number
 from proxy.shm.event_ring import normalize_search_term
 
@@ -16,13 +17,15 @@ _MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
 MIN_DIGITS_FOR_SUFFIX_MATCH: Final = 6
 
 
-def normalize_phone_number(text: str) -> str:
+def normalize_phone_number(text: str, home: Home | None = None) -> str:
     """Return a phone number's digits without leading zeros, or "" if it is not a number."""
     if not _PHONE_NUMBER_PATTERN.fullmatch(text):
         return ""
     try:
         ip_address(text)
     except ValueError:
+        if (number := parse_number(text, home)) and number.is_valid and number.e164:
+            return number.e164[1:]
         digits = re.sub(r"\D", "", text).lstrip("0")
         return digits if len(digits) >= _MIN_SEARCH_DIGITS else ""
     return ""

@@ -148,7 +148,7 @@ class WarningMonitor:
     def _check_policy(self) -> bytes:
         config = self._context.config
         try:
-            script = run_script(self._context.policy_bytecode, config.routing.script)
+            script = run_script(self._context.policy_bytecode, config.routing.script, config.service)
         except ConfigError as error:
             return orjson.dumps([f"a restarted worker could not load the policy: {str(error).removesuffix('.')}"])
         return orjson.dumps(_collect(find_policy_warnings(config, script)))

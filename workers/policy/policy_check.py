@@ -5,14 +5,25 @@ from __future__ import annotations
 from proxy.errors import ConfigError
 from workers.policy.lint.errors import lint_script
 from workers.policy.policy_code import PolicyCode, compile_policy
-from workers.policy.policy_script import RoutingScript, compile_script, run_script
+from workers.policy.policy_script import RoutingScript, SettingError, compile_script, run_script
+from workers.settings.file import format_problems
 from workers.settings.sections import Config
+from workers.settings.toml_file import read_config_text
 
 
 def check_policy(config: Config) -> RoutingScript:
     """Load a configuration's policy and return it. Raise ConfigError if it has errors."""
     code = compile_script(config.routing.script)
-    script = run_script(code, config.routing.script)
+    return check_policy_code(code, config)
+
+
+def check_policy_code(code: bytes, config: Config) -> RoutingScript:
+    """Run a policy that has just been compiled, and return it. Raise ConfigError if it has errors."""
+    try:
+        script = run_script(code, config.routing.script, config.service)
+    except SettingError as error:
+        problems = [(error.key_path, error.problem)]
+        raise ConfigError(format_problems(config.path, read_config_text(config.path), problems)) from None
     reject_lint_errors(code, script, config)
     return script
 

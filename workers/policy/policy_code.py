@@ -18,6 +18,7 @@ from workers.policy.local_modules import SIPHERD_PACKAGES, walk_code_objects
 from workers.settings.text_files import decode_text_file
 
 _SCRIPT: Final = ""  # the routing script's key in `PolicyCode.imports`
+_SERVICE_PACKAGE: Final = "sipherd.service"
 _MAX_PACKAGE_DEPTH: Final = 8  # ends a loop of symbolic links
 
 # A module's file, and its code. An error text in place of the code is raised only if the module is imported.
@@ -49,6 +50,11 @@ class PolicyCode(NamedTuple):
         """Return the dependencies that are not local modules."""
         names = self.find_dependencies(loaded, only_required)
         return [name for name in names if name.partition(".")[0] not in self.modules]
+
+    @property
+    def uses_service(self) -> bool:
+        """True if the policy imports `sipherd.service`."""
+        return any(name.startswith(_SERVICE_PACKAGE) for name in self.find_dependencies(()))
 
     def encode(self) -> bytes:
         """Serialize the policy for other processes of this program version."""
@@ -101,6 +107,8 @@ def _find_imports(node: ast.AST, is_required: bool) -> Iterator[tuple[str, bool]
             yield from ((alias.name, is_required) for alias in child.names)
         elif isinstance(child, ast.ImportFrom) and child.module and not child.level:
             yield child.module, is_required
+            if any(f"{child.module}.{alias.name}" == _SERVICE_PACKAGE for alias in child.names):
+                yield _SERVICE_PACKAGE, is_required
         elif not isinstance(child, ast.expr):
             yield from _find_imports(child, is_required and not isinstance(child, ast.Try | ast.If | ast.With))
 

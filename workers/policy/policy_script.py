@@ -25,6 +25,8 @@ from workers.policy.first_api import reject_first_api_imports, reject_undecorate
 from workers.policy.local_modules import collect_first_arguments, collect_identifiers_used_by_script, find_local_modules
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_importer import PolicyImporter, add_library_directory, import_error_advice
+from workers.policy.service_access import SETTINGS_GLOBAL_NAME, ServiceSettingError, load_service_code
+from workers.settings.service import ServiceSettings
 
 if TYPE_CHECKING:
     from proxy.api.branch_hook import BranchHandler
@@ -40,6 +42,14 @@ if TYPE_CHECKING:
 
 # As in proxy/api/public/decorators.py, which the supervisor must not import.
 _HANDLER_LIST_VARIABLE_NAME: Final = "__sipherd_handlers__"
+
+
+class SettingError(ConfigError):
+    """The policy has rejected a setting. The loader does not know the configuration file, so it names no line."""
+
+    def __init__(self, key_path: tuple[str, ...], problem: str) -> None:
+        super().__init__([f"{problem}."])
+        self.key_path, self.problem = key_path, problem
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +84,8 @@ class RoutingScript:
 
     @property
     def country(self) -> str:
-        """The script's constant `COUNTRY` if that has two letters, such as "GB"; else ""."""
-        code = self.namespace.get("COUNTRY")
+        """The country of `[service]`, else the script's constant `COUNTRY` if that has two letters; else ""."""
+        code = getattr(self.namespace.get(SETTINGS_GLOBAL_NAME), "country", "") or self.namespace.get("COUNTRY")
         return code.upper() if isinstance(code, str) and re.fullmatch("[A-Za-z]{2}", code) else ""
 
     @property
@@ -172,9 +182,9 @@ class RoutingScript:
             raise ConfigError([f"{name}: self_test of the routing script failed: {error!r}."]) from error
 
 
-def load_policy(path: Path) -> RoutingScript:
+def load_policy(path: Path, service: ServiceSettings | None = None) -> RoutingScript:
     """Compile and run a routing script. Raise ConfigError with file and line on failure."""
-    return run_script(compile_script(path), path)
+    return run_script(compile_script(path), path, service)
 
 
 def compile_script(path: Path) -> bytes:
@@ -182,8 +192,8 @@ def compile_script(path: Path) -> bytes:
     return compile_policy(path).encode()
 
 
-def run_script(code: bytes, path: Path) -> RoutingScript:
-    """Run a compiled script and return its handlers. Raise ConfigError if it is invalid."""
+def run_script(code: bytes, path: Path, service: ServiceSettings | None = None) -> RoutingScript:
+    """Run a compiled script with `[service]`, and return its handlers. Raise ConfigError if it is invalid."""
     from proxy.api.public.handlers import PolicyHandlers  # not for the supervisor
     from proxy.features.tasks.task import collect_tasks  # not for the supervisor
 
@@ -192,27 +202,22 @@ def run_script(code: bytes, path: Path) -> RoutingScript:
     add_library_directory(path)
     importer = PolicyImporter(policy.modules)
     importer.activate()
-    module = ModuleType("sipherd_routing")
-    namespace: dict[str, object] = vars(module)
-    spec = ModuleSpec(module.__name__, SourceFileLoader(module.__name__, str(path)))  # tracebacks ask for its loader
-    namespace.update(__file__=str(path), __spec__=spec)
-    sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
-    try:
-        exec(policy.script, namespace)
-    except (Exception, SystemExit) as error:
-        message = f"{_error_location(error, path, policy)}: running the routing script failed: {error!r}."
-        raise ConfigError([message + import_error_advice(error, path)]) from error
-    finally:
-        sys.modules.pop(module.__name__, None)
+    namespace = _execute(policy, path, service)
     local_modules = find_local_modules(namespace, importer.modules.values()).values()
     dependencies = [
         policy.modules[name] for name in policy.find_dependencies(importer.modules) if name in policy.modules
     ]
     codes = [policy.script, *(code for _, code in dependencies if not isinstance(code, str))]
-    used_names = collect_identifiers_used_by_script(codes, local_modules)
+    used_names = collect_identifiers_used_by_script(
+        [*codes, *load_service_code()] if policy.uses_service else codes, local_modules
+    )
     modules = (namespace, *local_modules)
     registrations = [handler for names in modules for handler in _registered_handlers(names)]
     reject_undecorated_handlers(namespace, [registration.function for registration in registrations])
+    if policy.uses_service and not any(each.function.__module__.startswith("sipherd.") for each in registrations):
+        raise ConfigError(
+            [f"{path}: the policy imports the service, but lacks @install above its subclass of Service."]
+        )
     if not registrations:
         raise ConfigError([f"{path}: the routing script has no handler, such as one with @sipherd.on_request()."])
     script = RoutingScript(PolicyHandlers(registrations, used_names), namespace, used_names)
@@ -224,6 +229,25 @@ def run_script(code: bytes, path: Path) -> RoutingScript:
         raise ConfigError([f"{path}: more than {MAX_TASKS} functions are decorated with @sipherd.task."])
     script = replace(script, code=policy, importer=importer, tasks=tasks, recorder_sets=_find_recorder_sets(codes))
     return replace(script, settings_schema=_find_schema(path, modules))
+
+
+def _execute(policy: PolicyCode, path: Path, service: ServiceSettings | None) -> dict[str, object]:
+    """Run the routing script as a module, and return its namespace."""
+    module = ModuleType("sipherd_routing")
+    namespace: dict[str, object] = vars(module)
+    spec = ModuleSpec(module.__name__, SourceFileLoader(module.__name__, str(path)))  # tracebacks ask for its loader
+    namespace.update({"__file__": str(path), "__spec__": spec, SETTINGS_GLOBAL_NAME: service})
+    sys.modules[module.__name__] = module  # dataclasses resolve annotations through sys.modules
+    try:
+        exec(policy.script, namespace)
+    except ServiceSettingError as error:
+        raise SettingError(error.key_path, str(error)) from error
+    except (Exception, SystemExit) as error:
+        message = f"{_error_location(error, path, policy)}: running the routing script failed: {error!r}."
+        raise ConfigError([message + import_error_advice(error, path)]) from error
+    finally:
+        sys.modules.pop(module.__name__, None)
+    return namespace
 
 
 def _find_recorder_sets(codes: Sequence[CodeType]) -> frozenset[str]:

@@ -50,7 +50,8 @@ def find_policy_tables(policy: PolicyCode) -> PolicyTables:
         read |= {*_READ_TABLE.findall(statement)} - {*_SUBQUERY_NAME.findall(statement)}
         written |= {*_WRITTEN_TABLE.findall(statement)}
     tables = (frozenset(name for name in names if name.lower() not in _NOT_TABLES) for names in (read, written))
-    return PolicyTables(next(tables), next(tables), any("user_settings" in code.co_names for code in modules))
+    has_user_settings = policy.uses_service or any("user_settings" in code.co_names for code in modules)
+    return PolicyTables(next(tables), next(tables), has_user_settings)
 
 
 def _find_texts_near_queries(modules: list[CodeType]) -> Iterator[str]:

@@ -20,7 +20,7 @@ _ROUND_THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.000")
 
 def load_settings_schema(config: Config) -> SettingsSchema | None:
     """Run the policy in its file, and return its model of settings; None if it declares none."""
-    return load_policy(config.routing.script).settings_schema
+    return load_policy(config.routing.script, config.service).settings_schema
 
 
 def require_settings_schema(config: Config) -> SettingsSchema:

@@ -35,6 +35,7 @@ from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.toll_fraud.protected_mode import ProtectedMode
 from proxy.features.topology_hiding.dialog_references import DialogReferenceTranslator
 from proxy.features.topology_hiding.filter import TopologyHiding
+from proxy.numbers.home import Home
 from proxy.shm.location_table import LocationTable
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
@@ -100,6 +101,7 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
         worker.features[UserDirectory] = None
     if (directory := worker.features.get(UserDirectory)) is not None:
         directory.is_read_by_policy = script.uses_user_directory
+    worker.features[Home] = Home(script.country)
     schema = script.settings_schema
     worker.features[SettingsReader] = None if schema is None else SettingsReader(worker, schema)
     trusted = worker.features[GatewayAndTrustedAddresses]

@@ -19,6 +19,7 @@ from typing import Any, Final
 from proxy.shm.task_statistics import TaskStatistics
 from workers.runtime.logs import Log
 from workers.settings.routing import TaskSettings
+from workers.settings.service import ServiceSettings
 from workers.system.descriptors import create_memory_file
 
 # To a task process: (call ID, monotonic deadline, arguments).
@@ -43,6 +44,7 @@ class TaskSpec:
     libraries: list[str]
     """The libraries that the worker has imported for the policy."""
     settings: TaskSettings
+    service: ServiceSettings | None = None
 
 
 @dataclass(frozen=True)

@@ -35,6 +35,7 @@ def find_certain_mistakes(config: Config) -> Iterator[SettingProblem]:
     yield from _find_published_secrets(config)
     yield from _find_legacy_secret(config)
     yield from _find_ignored_policy(config)
+    yield from _find_service_mistakes(config)
     yield from _find_ambiguous_sharing_tag(config)
     yield from _find_unreplicated_users(config)
     yield from _find_stream_failover_mistakes(config)
@@ -81,12 +82,37 @@ def is_bundled_policy(file: Path) -> bool:
     return False
 
 
+def _extends_service(file: Path) -> bool:
+    with suppress(OSError):
+        return b"sipherd.service" in file.read_bytes()
+    return False
+
+
 def _find_ignored_policy(config: Config) -> Iterator[SettingProblem]:
     if "script" in config.routing.model_fields_set:
         return
     file = config.path.with_name(DEFAULT_SCRIPT.name)
-    if file.exists() and not is_bundled_policy(file):
+    # The package installs a policy, which differs from the next version's. The service replaces it on purpose.
+    if file.exists() and (_extends_service(file) if config.service.country else not is_bundled_policy(file)):
         yield ("routing",), f'{file} would be ignored: set [routing] script = "{file.name}", or remove the file'
+
+
+def _find_service_mistakes(config: Config) -> Iterator[SettingProblem]:
+    if not config.service.country:
+        if "service" in config.model_fields_set:
+            yield ("service",), '[service] needs your country, as in country = "US"'
+        return
+    carriers = config.gateways.get("carriers")
+    if carriers is None or not (carriers.members or carriers.table):
+        example = '[gateways.carriers.members] with a line such as north = { uri = "sip:203.0.113.1" }'
+        yield ("service",), f"[service] cannot route emergency calls without a carrier: add {example}"
+    if is_bundled_policy(config.routing.script):
+        yield ("routing", "script"), "[routing] script names the default policy, which ignores [service]: remove it"
+    for section in ("auth", "dialog"):
+        if not getattr(config, section).enabled:
+            yield (section, "enabled"), f"[service] does not work with [{section}] enabled = false: remove that line"
+    for slot in set(config.service.parking) & {*config.service.home.emergency_numbers, *config.routing.emergency}:
+        yield ("service", "parking"), f"[service] parking has the emergency number {slot}: choose another slot"
 
 
 def _find_unreplicated_users(config: Config) -> Iterator[SettingProblem]:

@@ -22,6 +22,7 @@ from workers.settings.file_access import missing_hold_music_warnings
 from workers.settings.ineffective import find_ineffective_settings, find_settings_unused_by_policy
 from workers.settings.likely_mistakes import find_likely_mistakes, find_likely_policy_mistakes, find_unclear_roles
 from workers.settings.node_secret import guessable_secret_warnings
+from workers.settings.service import SERVICE_POLICY
 from workers.settings.service_warnings import find_service_warnings
 from workers.settings.stir_warnings import find_stir_config_warnings
 from workers.system.systemd_units import SystemdUnits
@@ -55,11 +56,20 @@ def find_policy_warnings(config: Config, script: RoutingScript) -> Iterator[str]
 
     yield from script_config_warnings(script, config.routing.script, config)
     yield from _import_warnings(config, script)
+    yield from _service_warnings(config, script)
     yield from unreplicated_table_warnings(config, script.code)
     yield from find_settings_unused_by_policy(config, script.referenced_identifiers)
     yield from find_likely_policy_mistakes(config, script.referenced_identifiers)
     if script.has_default_checks:
         yield from find_unclear_roles(config, script.recorder_sets)
+
+
+def _service_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
+    if config.service.model_fields_set - {"country"} and "service_settings" not in script.referenced_identifiers:
+        remedy = "remove [routing] script, or derive the policy from sipherd.service.Service"
+        yield f"{config.routing.script.name} ignores all of [service] but its country: {remedy}"
+    if script.code is not None and script.code.uses_service and not (config.media.rtpengine or config.media.table):
+        yield "the service has no [media] rtpengine, so phones behind NAT may get no audio: see `sipherd setup relay`"
 
 
 def _import_warnings(config: Config, script: RoutingScript) -> Iterator[str]:
@@ -79,6 +89,8 @@ def without_ignored(config: Config, warnings: list[str]) -> list[str]:
 
 def describe_policy(config: Config) -> str:
     """Return the path of the policy in use, marked as the bundled one if the configuration names none."""
+    if config.routing.script == SERVICE_POLICY:
+        return f"the built-in service for {config.service.country}"
     is_named = "script" in config.routing.model_fields_set
     return str(config.routing.script) if is_named else f"{config.routing.script} (bundled)"
 

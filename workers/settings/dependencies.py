@@ -67,6 +67,9 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
             calculate_ha1 algorithm_order udp_refer_users""",
         _DATABASE: "cache cache_ttl negative_ttl stale_seconds",  # aliases are cached too
     },
+    "service": {
+        NOTHING: "country numbers area_code time_zone defaults cents_per_minute premium parking emergency_prefixes"
+    },
     "routing": {NOTHING: "script answer_seconds ring_timeout_restart forward_503 emergency"},
     "resolver": {NOTHING: "nameservers timeout_seconds failover_seconds"},
     "lookups": {NOTHING: "enabled", _HTTP_CLIENT: "at_once answer_bytes server_ca"},

@@ -53,19 +53,20 @@ def load_server_config(path: Path, text: str | None = None) -> Config:
     path = path.absolute()
     if text is None:
         text = read_config_text(path)
-    removed = _format_problems(path, text, find_removed_settings(parse_config_toml(path, text)))
+    removed = format_problems(path, text, find_removed_settings(parse_config_toml(path, text)))
     try:
         config = load_config(path, text=text)
     except ConfigError as error:
         if removed:
             raise ConfigError(removed + error.errors) from None
         raise
-    if errors := removed + _format_problems(path, text, find_certain_mistakes(config)):
+    if errors := removed + format_problems(path, text, find_certain_mistakes(config)):
         raise ConfigError(errors)
     return config
 
 
-def _format_problems(path: Path, text: str, problems: Iterable[SettingProblem]) -> list[str]:
+def format_problems(path: Path, text: str, problems: Iterable[SettingProblem]) -> list[str]:
+    """Return a message with the file and the line for each problem of a configuration."""
     lines = find_key_lines(text)
     return _format_messages(path, [(line_of_key(lines, key_path) or 1, message) for key_path, message in problems])
 

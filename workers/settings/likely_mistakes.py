@@ -49,7 +49,8 @@ def find_unclear_roles(config: Config, recorder_sets: frozenset[str]) -> Iterato
     for name, each in config.gateways.items():
         has_account = any(member.username or member.register_seconds for member in each.members.values())
         is_carrier = has_account or each.table in ("dr_gateways", "registrant") or not carriers.isdisjoint(each.members)
-        if config.auth.enabled and not roles[name] and not is_carrier:
+        is_of_service = config.service.country and name in ("mobile", "emergency")
+        if config.auth.enabled and not (roles[name] or is_carrier or is_of_service):
             yield (
                 f"[gateways.{name}] counts as a carrier, so it controls no phone and has no calls with carriers: "
                 'confirm that with role = "carrier", or set role to "pbx", "voicemail" or "recorder"'

@@ -37,8 +37,8 @@ class RoutingSettings(SettingsSection):
     """Settings for the policy (routing script)."""
 
     script: Annotated[FilePath, AfterValidator(require_readable_file), RELOADABLE] = DEFAULT_SCRIPT
-    """The routing policy, a Python file; see docs/policy.md. If omitted, the policy bundled with sipherd runs, even
-    if there is a `routing.py` next to this file.
+    """The routing policy, a Python file; see docs/policy.md. If omitted, the service of `[service]` runs, or
+    without that section the policy that is bundled with sipherd.
     """
 
     answer_seconds: Annotated[WholeSeconds, Field(ge=0, le=3_600), RELOADABLE] = 0
@@ -66,8 +66,9 @@ class RoutingSettings(SettingsSection):
         "esnet",
     )
     """How emergency calls are recognised: dialled numbers, service URNs (RFC 5031) and
-    Resource-Priority namespaces (RFC 4412). If the policy has a constant such as `COUNTRY = "GB"`, that
-    country's emergency numbers count too. These calls bypass overload control, rate limits and flood protection.
+    Resource-Priority namespaces (RFC 4412). The emergency numbers of `[service] country` count too, or those
+    of the policy's constant `COUNTRY`, and for a user those of the country of that user's number.
+    These calls bypass overload control, rate limits and flood protection.
     """
 
 

@@ -23,6 +23,14 @@ from workers.settings.push import PushSettings
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings, TaskSettings
 from workers.settings.script_tables import TableName, TableSettings
+from workers.settings.service import (
+    SERVICE_CDR_VARIABLE,
+    SERVICE_POLICY,
+    SERVICE_PROFILE,
+    SERVICE_TABLE,
+    SERVICE_TABLE_SECONDS,
+    ServiceSettings,
+)
 from workers.settings.stir import StirSettings
 from workers.settings.storage import DialogSettings, StorageSettings
 from workers.settings.streams import StreamSettings, TlsSettings
@@ -72,6 +80,7 @@ class Config(SettingsSection):
     nat: LazilyValidatedSection[NatSettings] = _default_section(NatSettings)
     push: LazilyValidatedSection[PushSettings] = _default_section(PushSettings)
     auth: LazilyValidatedSection[AuthSettings] = _default_section(AuthSettings)
+    service: LazilyValidatedSection[ServiceSettings] = _default_section(ServiceSettings)
     routing: LazilyValidatedSection[RoutingSettings] = _default_section(RoutingSettings)
     resolver: LazilyValidatedSection[ResolverSettings] = _default_section(ResolverSettings)
     lookups: LazilyValidatedSection[HttpLookupSettings] = _default_section(HttpLookupSettings)
@@ -108,6 +117,25 @@ class Config(SettingsSection):
         section = getattr(self, section_name).model_copy()
         vars(section)[name] = value  # the models are frozen, and a validator must return the same instance
         vars(self)[section_name] = section
+
+    @model_validator(mode="after")
+    def _apply_service(self) -> Self:
+        return self.add_what_the_service_needs()
+
+    def add_what_the_service_needs(self) -> Self:
+        """Give the other sections the defaults that `[service]` implies."""
+        if not self.service.country:
+            return self
+        if "script" not in self.routing.model_fields_set:
+            self._apply_default("routing", "script", SERVICE_POLICY)
+        if "enabled" not in self.auth.model_fields_set:
+            self._apply_default("auth", "enabled", True)
+        for name, needed in (("profiles", SERVICE_PROFILE), ("cdr_variables", SERVICE_CDR_VARIABLE)):
+            self._apply_default("dialog", name, tuple(dict.fromkeys((*getattr(self.dialog, name), needed))))
+        table = self.tables.get(SERVICE_TABLE, TableSettings())
+        lifetime = {"seconds": table.seconds or SERVICE_TABLE_SECONDS}
+        vars(self)["tables"] = self.tables | {SERVICE_TABLE: table.model_copy(update=lifetime)}
+        return self
 
     @model_validator(mode="after")
     def _derive_dialog_defaults(self) -> Self:

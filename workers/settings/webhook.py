@@ -24,6 +24,7 @@ EventName = Literal[
     "banned",
     "node_lost",
     "node_back",
+    "emergency_call",
 ]
 # When each event is sent, and the fields of its `data`, for docs/webhook.md.
 EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
@@ -51,6 +52,10 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     "banned": ("The flood guard bans an address", "`source`, and the duration in `seconds`"),
     "node_lost": ("A cluster node becomes unreachable from this node", "`peer`"),
     "node_back": ("It is reachable again", "`peer`"),
+    "emergency_call": (
+        "A user has dialled an emergency number. It is sent within a second, whether or not the call is answered",
+        "`aor`, the dialled `number`, the user's `public_number` or else the name, `source`, `call_id`",
+    ),
 }
 WEBHOOK_EVENT_NAMES: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)
 _WEBHOOK_SECRET_PREFIX: Final = "whsec_"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ConfigError, SipherdError
 from proxy.limits import counters
-from workers.policy.policy_script import compile_script, run_script
+from workers.policy.policy_script import compile_script
 from workers.runtime.child import ExitCode
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.revision import ConfigReloadCoordinator, ConfigRevision
@@ -245,13 +245,10 @@ def load_config_revision(running_config: Config) -> ConfigRevision:
     config = load_server_config(running_config.path)
     if errors := restart_required_errors(restart_only_settings(running_config), config):
         raise ConfigError([f"{config.path}: {message}." for message in errors])
-    file = config.routing.script
-    code = compile_script(file)
-    script = run_script(code, file)
-    from workers.policy.policy_check import reject_lint_errors  # only needed in the validation process
+    from workers.policy.policy_check import check_policy_code  # only needed in the validation process
 
-    reject_lint_errors(code, script, config)
-    script.run_self_test()
+    code = compile_script(config.routing.script)
+    check_policy_code(code, config).run_self_test()
     return ConfigRevision(config, code)
 
 

@@ -50,7 +50,7 @@ def run_task_process(
     loop.set_exception_handler(log.on_asyncio_exception)
     asyncio.set_event_loop(loop)
     try:
-        script = run_script(spec.policy_bytecode, spec.script)
+        script = run_script(spec.policy_bytecode, spec.script, spec.service)
     except ConfigError as error:
         log.error("cannot start", reason=error)
         return ExitCode.CONFIG_ERROR

@@ -187,7 +187,8 @@ class EventHistoryWriter:
         """
         if event.node == 0 and self._is_not_duplicate_rejection(event):
             self.webhook.queue_event(event)
-        self._store_event(event)
+        if event.kind != EventKind.EMERGENCY_CALL:  # the history gets the call when it ends
+            self._store_event(event)
 
     def _is_not_duplicate_rejection(self, event: HistoryEvent) -> bool:
         """Return True unless the event is a duplicate of a rejected-request event that is already in the history."""

@@ -75,6 +75,10 @@ NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
     EventKind.BANNED: ("banned", {"source": "source", "seconds": "duration_s"}),
     EventKind.NODE_LOST: ("node_lost", {"peer": "user"}),
     EventKind.NODE_BACK: ("node_back", {"peer": "user"}),
+    EventKind.EMERGENCY_CALL: (
+        "emergency_call",
+        {"aor": "user", "number": "number", "public_number": "account", "source": "source", "call_id": "call_id"},
+    ),
 }
 _CALL_STARTED_FIELDS: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),

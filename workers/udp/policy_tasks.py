@@ -32,8 +32,9 @@ class TaskLinks:
         settings, bytecode, codec = context.config.tasks, context.policy_bytecode, script.create_task_codec()
         key = f"{context.revision_number} {zlib.crc32(bytecode)} {context.index % settings.processes}"
         libraries = [name for name in script.find_libraries() if name in sys.modules]
+        path, service = context.config.routing.script, context.config.service
         for name, task in script.tasks.items():
-            spec = TaskSpec(name, task.timeout, key, context.config.routing.script, bytecode, libraries, settings)
+            spec = TaskSpec(name, task.timeout, key, path, bytecode, libraries, settings, service)
             connect = partial(request_connection, context.task_request_fd, spec)
             link = self.links[name] = TaskLink(loop, poller, connect, settings.at_once)
             statistics = context.tables.task_statistics.claim_row(name, script.tasks)

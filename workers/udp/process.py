@@ -493,7 +493,7 @@ def load_initial_policy(process_context: ChildProcessContext) -> RoutingScript:
     Only the server's first worker checks that, because it is slow; a reload or an upgrade has its own validation.
     """
     file = process_context.config.routing.script
-    script = run_script(process_context.policy_bytecode, file)
+    script = run_script(process_context.policy_bytecode, file, process_context.config.service)
     has_predecessor = process_context.predecessor_last_heartbeat_at or process_context.listener_ids_by_draining_worker
     if process_context.is_first_process_of_role and not has_predecessor:
         from workers.policy.policy_check import check_compiled_policy

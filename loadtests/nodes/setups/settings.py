@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import PASSWORD
-from loadtests.nodes.tutorial import basic_provider_policy, insert_before_routing
+from loadtests.nodes.tutorial import basic_provider_policy, insert_before_routing, service_section
 
 SETUPS_DIR: Final = Path(__file__).parent
 SUBSCRIBER_NUMBER_PREFIX: Final = "+4930555"  # the tutorial's own numbers
@@ -83,10 +83,12 @@ def build_provider_benchmark_toml(carrier_address: str, max_dialogs: int, extra_
     )
 
 
-def add_spending(provider_settings: str, user_count: int) -> str:
-    """Return a provider's settings with the table and the CDR variable that the tutorial's policy needs."""
+def add_service(provider_settings: str, user_count: int, has_section: bool = True) -> str:
+    """Return a provider's settings with the tutorial's service. Release 1.4 has no section for it."""
     with_price = replace_once(provider_settings, r"^\[dialog\]", '[dialog]\ncdr_variables = ["price"]')
-    return f"{with_price}[tables.spent]\nseconds = 90_000\ncapacity = {2 * user_count}\n"
+    return (
+        f"{with_price}[tables.spent]\nseconds = 90_000\ncapacity = {2 * user_count}\n{service_section() * has_section}"
+    )
 
 
 def _dialog_settings(profile: str, capacity: int) -> str:

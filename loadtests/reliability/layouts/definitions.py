@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.nodes.servers import PROJECT_ROOT
-from loadtests.nodes.tutorial import insert_route, replace_patterns
+from loadtests.nodes.tutorial import add_steps, edit_step, insert_route, tutorial_config
 from loadtests.reliability.ledger import setup
 
 Settings = dict[str, Any]
@@ -22,13 +22,17 @@ LIFETIME_HEADER: Final = "X-Lifetime"  # the call's maximum duration in seconds
 PINGS_HEADER: Final = "X-Pings"  # only such calls are pinged if the interval is not the default
 NO_PINGS_HEADER: Final = "X-No-Pings"
 SLOW_POLICY_HEADER: Final = "X-Slow"  # delays a MESSAGE, and an INVITE until it is cancelled
-_SLOW_POLICY_LINES: Final = f"""\
-    elif "{SLOW_POLICY_HEADER}" in request.headers:
+_SLOW_POLICY_LINES: Final = f"""
+async def accept(self, request):
+    if request.is_for_us and "{SLOW_POLICY_HEADER}" in request.headers:
         await request.sleep(0.5)
         while request.method == "INVITE" and not request.cancelled:
             await request.sleep(0.5)
         request.relay(request.lookup(), authenticate=False)  # the parties answer no challenge here
+    else:
+        await super().accept(request)
 """
+_PARKING_LINES: Final = "await self.park_or_retrieve(request, caller, dialled)"
 
 
 @dataclass(frozen=True)
@@ -82,7 +86,7 @@ class Layout:
 
     def build_settings(self, node: int, directory: Path, database_url: str) -> Settings:
         """Return the provider tutorial's settings with those of the layout's page, adapted to a node."""
-        service, page = read_page_settings("provider.md"), read_page_settings(self.page)
+        service, page = tomllib.loads(tutorial_config()), read_page_settings(self.page)
         del service["tls"], service["listen"]
         own = {
             "node": {"id": node, "secret": "of all nodes of a layout", "runtime_dir": str(directory / "var")},
@@ -168,12 +172,11 @@ def build_policy(layout: Layout) -> str:
         '"Pp"' if layout.ping_interval_s == Layout.ping_interval_s else f'"Pp" * ("{PINGS_HEADER}" in request.headers)'
     )
     flags = f'{flags} * ("{NO_PINGS_HEADER}" not in request.headers)'
-    return replace_patterns(
-        insert_route(setup.build_policy(), f'dialled.startswith("{PICKUP_PREFIX}")', _PICKUP_LINES),
-        ("PARKING = .*", "PARKING = {str(slot) for slot in range(70_000, 80_000)}"),
-        ("    elif request.gateway", _SLOW_POLICY_LINES + r"\g<0>"),
-        (r'create_dialog\("Pp"', f'create_dialog({flags}, timeout=int(request.headers.get("{LIFETIME_HEADER}") or 0)'),
-    )
+    timeout = f'int(request.headers.get("{LIFETIME_HEADER}") or 0)'
+    policy = edit_step(setup.build_policy(), "prepare", ('"Pp"', f"{flags}, timeout={timeout}"))
+    policy = insert_route(policy, f'dialled.startswith("{PICKUP_PREFIX}")', _PICKUP_LINES)
+    policy = insert_route(policy, 'len(dialled) == 5 and dialled.startswith("7")', _PARKING_LINES)
+    return add_steps(policy, _SLOW_POLICY_LINES)
 
 
 def read_page_settings(link: str) -> Settings:

@@ -53,11 +53,12 @@ class HighAvailabilityNode(Sipherd):
 
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
-        text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key)
+        is_current = self.source_root == peer.source_root == PROJECT_ROOT  # the nodes must have the same settings
+        text = setup.build_config(self.node_number, self.directory, peer.cluster_public_key, has_service=is_current)
         text = replace_patterns(text, (r'(?m)^secret = ".*"', 'secret = "load-and-end-to-end-tests-0001"'))
         if self.source_root != PROJECT_ROOT:  # in release 1.4, a node is no seed by default
             text = text.replace("[cluster]\n", "[cluster]\nseed = true\n")
-        policy = setup.build_policy("" if self.source_root == PROJECT_ROOT else basic_provider_policy(), self.has_relay)
+        policy = setup.build_policy("" if is_current else basic_provider_policy(), self.has_relay)
         if self.has_relay:
             text += f"[media]\nrtpengine = {json.dumps(sorted({self.relay.address, peer.relay.address}))}\n"
         self.config_path.write_text(f"{text}[workers]\nudp = 2\n")

@@ -10,9 +10,11 @@ import sqlalchemy
 
 from loadtests.nodes.tutorial import (
     add_anchoring,
+    edit_step,
     insert_before_routing,
     read_code_blocks,
     replace_patterns,
+    tutorial_config,
     tutorial_policy,
 )
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
@@ -47,18 +49,20 @@ def adapt_to_habits(config: str, policy: str) -> tuple[str, str]:
     logins = ", ".join(f'{{ party = "{host}", username = "provider", password = "{PASSWORD}" }}' for host in hosts)
     return (
         replace_patterns(config, (r"\[dialog\]\n", f"[dialog]\ncredentials = [{logins}]\n")),
-        replace_patterns(policy, (r"anchor_media\(\)", 'anchor_media(callee="rtp")')),
+        edit_step(policy, "prepare", (r"anchor_media\(\)", 'anchor_media(callee="rtp")')),
     )
 
 
-def build_config(node: int, directory: Path, peer_key: str = "", is_anycast: bool = False) -> str:
+def build_config(
+    node: int, directory: Path, peer_key: str = "", is_anycast: bool = False, has_service: bool = True
+) -> str:
     """Return the TOML configuration of node number `node`, with UDP only.
 
     The runtime directory is `directory`/var, and the CDR file is in `directory`. `peer_key` is the
     other node's public key. Without it, the cluster link is not encrypted and subscribers are not
-    replicated. `is_anycast` selects anycast instead of active/standby.
+    replicated. `is_anycast` selects anycast instead of active/standby. `has_service` is as for `tutorial_config`.
     """
-    server, cluster = read_code_blocks("toml")
+    server, cluster = tutorial_config(has_service), read_code_blocks("toml")[1]
     dialog = f'enabled = true\ncdr_file = "{directory / CDR_FILE}"\n'  # release 1.4 needs `enabled`
     dialog += f"options_ping_interval = {_IN_DIALOG_PING_INTERVAL_S}\n"
     dialog += "" if is_anycast else 'sharing_tag = "vip"\n'

@@ -33,11 +33,11 @@ from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE
 from loadtests.nodes.servers import ServerFailed
+from loadtests.nodes.tutorial import edit_step, read_code_blocks
 from loadtests.reliability.ledger import audit
 from loadtests.reliability.ledger.audio import Reception, count_silence_s
 from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.network import UserAgentEventLoop
-from loadtests.reliability.ledger.setup import read_code_blocks, replace_patterns
 from loadtests.reliability.ledger.violations import Violation
 from loadtests.reliability.silence.deployment import AnchoringPair, add_deployment_options, deploy
 from loadtests.reliability.silence.recorded_calls import EVENTS, Conversation, RecordedCalls
@@ -70,7 +70,7 @@ class _Trial:
         self._pair.start(user_count)
         for node in self._pair.nodes:
             policy, line = node.directory / "routing.py", r'\g<0>\1request.record_to("recorders")\n'
-            policy.write_text(replace_patterns(policy.read_text(), (r"( +)request.anchor_media.*\n", line)))
+            policy.write_text(edit_step(policy.read_text(), "prepare", (r"( +)request.anchor_media.*\n", line)))
             recorders = read_code_blocks("toml", "recording.md")[0]
             node.config_path.write_text(node.config_path.read_text() + recorders[recorders.index("[gateways") :])
             assert not reload_server(node.runtime_dir).refused

@@ -84,7 +84,8 @@ class MachinePair:
         second.run("rm sipherd_*.deb")  # the tutorial copies it
         self.follow_manual(first, "provider.md", "Install")
         first.run("cat >sipherd.toml", find_code_block(page, "toml"))
-        self.follow_manual(first, "provider.md", "Configure")
+        if "[service]" not in page:  # release 1.4 installs a policy
+            self.follow_manual(first, "provider.md", "Configure")
         self.follow_manual(first, "provider.md", "Start")
         self.follow_manual(first, "provider.md", "Form the cluster")
         self.follow_manual(second, "provider.md", "Install the standby")

@@ -61,12 +61,12 @@ class EverydayTasks:
     def change_files(self) -> None:
         """Edit on both nodes at once, merge, renew the certificate, and take that back."""
         active, standby = self._pair.active, self._pair.standby
-        active.run("cd /etc/sipherd; sed -i '1a ON_ACTIVE = 1' routing.py; install -m 750 -g sipherd /dev/null hook")
-        standby.run("cd /etc/sipherd; echo 'ON_STANDBY = 1' >>routing.py")
+        active.run("cd /etc/sipherd; sed -i '1a # ON_ACTIVE' sipherd.toml; install -m 750 -g sipherd /dev/null hook")
+        standby.run("cd /etc/sipherd; echo '# ON_STANDBY' >>sipherd.toml")
         result = _run_json(standby, "cluster apply")
         if "has an edit" not in result.get("error", ""):
             raise ServerFailed(f"the standby has not reported the active node's edit: {result}")
-        standby.run("sipherd cluster apply --merge; grep ON_ACTIVE /etc/sipherd/routing.py")
+        standby.run("sipherd cluster apply --merge; grep ON_ACTIVE /etc/sipherd/sipherd.toml")
         merged = self._read_common_files()
         standby.run(f"cd /etc/sipherd; {_NEW_CERTIFICATE}")
         self._pair.follow_manual(standby, _PAGE, "Renew the TLS certificate")

@@ -18,7 +18,13 @@ from loadtests.machine.processes import process_tree_pids
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import Kamailio, Server, Sipherd
 from loadtests.nodes.setups import service_data, settings
-from loadtests.nodes.tutorial import add_anchoring, basic_provider_policy, tutorial_config, tutorial_policy
+from loadtests.nodes.tutorial import (
+    add_anchoring,
+    basic_provider_policy,
+    has_service_package,
+    tutorial_config,
+    tutorial_policy,
+)
 from loadtests.speed.ordinary_day.population import Population, Traffic
 from proxy.storage.modes import WRITE_BACK
 
@@ -102,15 +108,12 @@ class Provider:
 
 
 class SipherdProvider(Provider):
-    """The tutorial's settings and policy, with anchoring, write-back to MariaDB and capacities that fit.
-
-    A version that lacks that policy runs the basic one.
-    """
+    """The tutorial's settings and policy, with anchoring, write-back to MariaDB and capacities that fit."""
 
     def __init__(self, traffic: Traffic, directory: Path, source_root: Path, title: str) -> None:
         super().__init__(traffic, directory)
         self.title, self._source_root = title, source_root
-        self._has_service = traffic.has_service and (source_root / "conf" / "provider.py").exists()
+        self._has_service = traffic.has_service
 
     def _fill_database(self, database: str) -> None:
         service_data.fill_sipherd_database(self.database, database, self._list_users(), self._has_service)
@@ -119,9 +122,10 @@ class SipherdProvider(Provider):
         server = Sipherd(self.directory, self.sip_port)
         server.tcp_port, server.source_root = tcp_port, self._source_root
         phones, calls = self.binding_count * 5 // 4, 2 * self.traffic.concurrent_calls
-        text = tutorial_config().replace("203.0.113.2", self.south).replace('"tls.', '"server.')
+        text = tutorial_config(self._has_service and has_service_package(self._source_root))
+        text = text.replace("203.0.113.2", self.south).replace('"tls.', '"server.')
         for pattern, replacement in {
-            "^capacity = .*": f"capacity = {2 * phones}",  # of the table `spent`
+            r"^\[tables.spent\]": f"[tables.spent]\ncapacity = {2 * phones}",
             "^secret = .*": 'secret = "load-and-end-to-end-tests-0001"',
             "^runtime_dir = .*": f'runtime_dir = "{server.runtime_dir}"',
             r"^\[dialog\]": f'[dialog]\nenabled = true\ncdr_file = "cdr.jsonl"\ncapacity = {calls}',

@@ -798,7 +798,9 @@ async def admit_without_digest(
     if result is None or result.lookup_status != RESULT_FOUND:
         _reject_foreign_address(request, result is None)
         return None
-    if is_account_suspended(request.worker, result.encoded_rows, user.domain) and not admit_suspended_user(request):
+    if is_account_suspended(request.worker, result.encoded_rows, user.domain) and not admit_suspended_user(
+        request, user
+    ):
         return None
     if check_user and not request.in_dialog:
         uri = _uri_to_check_for_ownership(request)
@@ -908,10 +910,9 @@ async def _authenticate_user(
                 _reply_auth_unavailable(request)
                 return None
         if auth.verify_digest_response(request, credentials, result):
+            user = User(query.username, realm, query.domain)
             is_blocked = is_account_suspended(request.worker, result.encoded_rows, query.domain)
-            if is_blocked and not admit_suspended_user(request):
-                return None
-            return User(query.username, realm, query.domain)
+            return None if is_blocked and not admit_suspended_user(request, user) else user
         attempt += 1
         is_found = result.lookup_status == RESULT_FOUND and not query.full_name
         query = None if is_found else auth.build_next_subscriber_query(credentials, domain, attempt)

@@ -16,6 +16,7 @@ cdef object _identify_sender(
     ProxyRequest request, Authentication auth, bytes realm, bint as_registrar, bint must_own_uri, bytes password
 )
 cdef User _record_sender(ProxyRequest request, Authentication auth, User user)
-cdef _allow_emergency_call_back(ProxyRequest request, Authentication auth, User user)
+@cython.locals(dialled=bytes)
+cdef _on_new_call(ProxyRequest request, Authentication auth, User user)
 @cython.locals(forwarding=ForwardingState)
 cpdef record_billing_account(ProxyRequest request, User user)

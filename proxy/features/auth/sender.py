@@ -15,6 +15,7 @@ from proxy.features.auth.authentication import (
     is_account_suspended,
     wait_for_user,
 )
+from proxy.features.auth.emergency_calls import mark_emergency_call, report_emergency_call
 from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.source_address import (
     authorize_by_address,
@@ -26,6 +27,8 @@ from proxy.features.auth.source_address import (
 from proxy.features.auth.suspension import admit_suspended_user, register_for_call_back
 from proxy.features.auth.trunk_accounts import AddressOwner, TrunkAccounts
 from proxy.sip.header_ids import PROXY_AUTHORIZATION
+
+_MAX_SHORT_NUMBER_BYTES = 7  # as in 1470999
 
 
 def needs_authentication(request: ProxyRequest) -> bool:
@@ -145,15 +148,21 @@ async def _record_sender_later(request: ProxyRequest, auth: Authentication, outc
 
 def _record_sender(request: ProxyRequest, auth: Authentication, user: User | None) -> User | None:
     if user is not None:
+        is_first = len(request.forwarding.authenticated_caller) == 0
         record_billing_account(request, user)
-        if request.forwarding.is_invite and not request.in_dialog:
-            _allow_emergency_call_back(request, auth, user)
+        if is_first and request.forwarding.is_invite and not request.in_dialog:
+            _on_new_call(request, auth, user)
     return user
 
 
-def _allow_emergency_call_back(request: ProxyRequest, auth: Authentication, user: User) -> None:
-    """Make a suspended user, who cannot register, reachable if this call is an emergency call."""
+def _on_new_call(request: ProxyRequest, auth: Authentication, user: User) -> None:
+    """Recognise and report an emergency call, and make a suspended user, who cannot register, reachable after it."""
+    dialled = request.message.uri.user
+    is_long_number = len(dialled) > _MAX_SHORT_NUMBER_BYTES and dialled[1:].isdigit()  # the usual call
+    if not is_long_number:
+        mark_emergency_call(request, user)
     if request.worker.emergency_call_matcher.has_emergency_request_uri(request.message):
+        report_emergency_call(request, user)
         result = auth.user_lookup.get_cached(auth.build_subscriber_query(user.name, user.realm, user.domain))
         if result is not None and is_account_suspended(request.worker, result.encoded_rows, user.domain):
             register_for_call_back(request, user)

@@ -1,4 +1,4 @@
-"""What a suspended user may still do: make emergency calls, be called back, and continue or end established calls."""
+"""What a suspended user may still do: call emergency numbers and helplines, be called back, and continue calls."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION
 from proxy.errors import BadMessage
+from proxy.features.auth.emergency_calls import is_call_to_free_short_code, mark_emergency_call
 from proxy.limits import causes
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import parse
@@ -17,14 +18,20 @@ from proxy.sip.message import parse
 _CALL_BACK_PERIOD_S: Final = 1_800
 
 
-def admit_suspended_user(request: ServerRequest) -> bool:
-    """Return True if a suspended user may send this request; otherwise reject it with 403."""
+def admit_suspended_user(request: ServerRequest, sender: User | None = None) -> bool:
+    """Return True if a suspended user may send this request; otherwise reject it with 403.
+
+    `sender` is that user, unless the user only forwards or transfers the request.
+    """
     message = request.message
     if message.to_tag and request.has_own_route:
         is_allowed = request.method not in ("REFER", "REGISTER")
     else:
+        if sender is not None:
+            mark_emergency_call(request, sender)
         is_emergency = request.worker.emergency_call_matcher.has_emergency_request_uri(message)
-        is_allowed = is_emergency and request.method in ("INVITE", "MESSAGE")
+        is_essential = is_emergency or (sender is not None and is_call_to_free_short_code(request, sender))
+        is_allowed = is_essential and request.method in ("INVITE", "MESSAGE")
     if not is_allowed:
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, causes.SUSPENDED_USER
         request.send_response(403, b"Account suspended", b"", b"")

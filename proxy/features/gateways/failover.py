@@ -536,7 +536,14 @@ def _build_target_for_gateway(request: ProxyRequest, gateway: Gateway) -> Target
     uri = request._parsed_uri()
     number = uri.user if uri.is_sip else matcher.dialled_number(uri)
     is_rewritten = gateway.strip > 0 or len(gateway.prefix) > 0
-    return gateway.build_target(request_uri, number, is_rewritten and matcher.is_emergency_number(number))
+    return gateway.build_target(request_uri, number, is_rewritten and _is_emergency_number(request, number))
+
+
+def _is_emergency_number(request: ProxyRequest, number: bytes) -> bool:
+    """Return True for an emergency number of the node, or for the one of the caller's own country that was dialled."""
+    if request.message.has_prefixed_emergency_number and number.isdigit() and number in request.message.uri.user:
+        return True
+    return request.worker.emergency_call_matcher.is_emergency_number(number)
 
 
 def _branches_to(fork: Fork, target: Target) -> list[Branch]:

@@ -14,6 +14,7 @@ from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, R
 from proxy.errors import BadMessage
 from proxy.features.access.payers import user_for_aor
 from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.emergency_calls import is_emergency_number_for
 from proxy.features.caller_id.evidence import account_uri, user_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import track_call
@@ -125,7 +126,7 @@ async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[b
     if matcher.has_emergency_request_uri(request.message):  # an emergency centre may pass its calls on
         return 0
     number = _VISUAL_SEPARATOR_PATTERN.sub(b"", unquote_to_bytes(matcher.dialled_number(forward.target)))
-    if matcher.is_emergency_number(number):
+    if is_emergency_number_for(worker, user_for_aor(worker, forward.user), number):
         return 403
     auth = worker.features.get(Authentication)
     if auth is not None and await auth.is_user_suspended(auth.user_for_aor(forward.user)):

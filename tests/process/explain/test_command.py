@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from loadtests.nodes.servers import wait_for
-from loadtests.nodes.tutorial import insert_before_routing
+from loadtests.nodes.tutorial import edit_step, insert_before_routing
 from proxy.errors import SipherdError
 from proxy.gateways.health import set_gateway_health, suspend_gateway
 from proxy.shm.arena import Arena
@@ -41,7 +41,9 @@ a = { uri = "sip:192.0.2.61", calls = 1 }
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
     policy, settings = shipped_set_ups()["provider"]
-    policy = policy.replace('relay_to("mobile" if', 'relay_to("pool" if number[:2] == "+1" else "mobile" if')
+    policy = edit_step(
+        policy, "select_carriers", ('return "mobile"', 'return "pool" if number.region == "US" else "mobile"')
+    )
     with Node(tmp_path_factory.mktemp("node"), policy, settings + MORE_SETTINGS) as node:
         assert node.register(BOB) == 200
         yield node
@@ -65,7 +67,7 @@ def call_to(node, number, user=ALICE):
 @pytest.fixture(scope="module")
 def cdrs(node):
     """The server's own CDRs of six calls."""
-    for number in ("+4915100", "+4915299", "+498912345", "112", BOB, "+12125550100"):
+    for number in ("+4915112345670", "+4915212345670", "+498912345", "112", BOB, "+12125550100"):
         node.place_call(call_to(node, number))
     path = node.server.directory / "var/cdr.jsonl"
     wait_for(lambda: path.exists() and path.read_text().count("\n") == 6)
@@ -203,8 +205,8 @@ def test_effects_run_only_if_allowed(node, explain, tmp_path, count):
 
 def test_replay_groups_the_differences_from_the_running_policy(node, explain, cdrs, tmp_path):
     original = node.policy.read_text()
-    policy_with(node, node.policy, 'if number == "112": return request.reply(404)')
-    write(node.policy, node.policy.read_text().replace('"+4915", ', ""))
+    policy_with(node, node.policy, 'if dialled == "112": return request.reply(404)')
+    write(node.policy, node.policy.read_text().replace('else "mobile" if', 'else "carriers" if'))
     status, text = explain("--replay", write(tmp_path / "cdr", cdrs * 3))
     _, single = explain("--from", ALICE, "112")
     write(node.policy, original)
@@ -229,7 +231,7 @@ def test_balancing_and_earlier_calls_make_no_difference(node, explain, cdrs, tmp
 @pytest.mark.parametrize(
     ("statement", "expected"),
     [
-        ('number += "0"', "2 calls to +4915…: still south, with another called number"),
+        ('dialled += "0"', "2 calls to +4915…: still south, with another called number"),
         ('request.headers.add("Privacy", "id")', "2 calls to +4915…: still south, with another caller ID"),
         ("1 / 0", ": ZeroDivisionError (was south)"),
         ('await request.sql_query("SELECT 1")', "undetermined without the SQL statement 'SELECT 1' (--allow sql)"),

@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import orjson
 
+from loadtests.nodes.tutorial import service_for
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
 from loadtests.reliability.ledger.setup import build_policy
 from loadtests.reliability.ledger.traffic import HIDE_TOPOLOGY_HEADER, SUBSCRIBER_PREFIX
@@ -31,6 +32,7 @@ from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_lis
 from tests.support.cluster.simulated_users import install_simulated_users
 from workers.policy.policy_script import RoutingScript, load_policy
 from workers.settings.sections import Config
+from workers.settings.service import ServiceSettings
 from workers.settings.storage import DialogSettings
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
@@ -50,7 +52,7 @@ def build_policy_source(hiding: str) -> str:
 def _load_policy(directory: Path, hiding: str) -> RoutingScript:
     path = directory / f"routing_{hiding}.py"
     path.write_text(build_policy_source(hiding))
-    return load_policy(path)
+    return load_policy(path, ServiceSettings.model_validate(service_for(path.read_text())))
 
 
 @cache

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.tutorial import edit_step
 from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN
 from proxy.features.blf.notify import NotifySender
@@ -32,7 +33,9 @@ async def message_waiting(request):
 
 @pytest.fixture(autouse=True)
 def extend_policy(monkeypatch) -> None:
-    policy = node.build_policy().replace("accept_subscription()", "accept_subscription(other_domains=True)") + HANDLERS
+    policy = (
+        edit_step(node.build_policy(), "subscribe", (r"accept_subscription\(", r"\g<0>other_domains=True")) + HANDLERS
+    )
     monkeypatch.setattr(node, "build_policy", lambda: policy)
 
 

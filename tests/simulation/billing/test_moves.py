@@ -7,6 +7,7 @@ from itertools import product
 
 import pytest
 
+from loadtests.nodes.tutorial import edit_step
 from loadtests.reliability.ledger.agent import DOMAIN
 from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from tests.simulation.billing import node
@@ -72,7 +73,7 @@ def test_request_sent_during_the_gap_reaches_the_new_address(tmp_path, transport
 @pytest.mark.parametrize("flags", ["Pp", "Rr"])
 @pytest.mark.parametrize(("offline_s", "survives"), [(55, True), (70, False)])
 def test_grace_period_applies_to_a_phone_that_goes_silent(tmp_path, monkeypatch, transport, flags, offline_s, survives):
-    policy = node.build_policy().replace('"Pp"', f'"{flags}"')
+    policy = edit_step(node.build_policy(), "prepare", ('"Pp"', f'"{flags}"'))
     monkeypatch.setattr(node, "build_policy", lambda: policy)
     run = start(tmp_path, transport)
     _, far = call_carrier(run, seconds=301)  # the next ping is a second away

@@ -9,8 +9,8 @@ import sys
 from itertools import product
 from typing import Final
 
+from loadtests.nodes.tutorial import edit_step
 from loadtests.reliability.ledger.audit import RING_TIMEOUT_S
-from loadtests.reliability.ledger.setup import replace_patterns
 from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.unplugged import UnpluggedSimulation, run_command
 
@@ -38,7 +38,7 @@ class NoVoicemailSimulation(LostCancelSimulation):
     kinds = (("rung out", RING_TIMEOUT_S),)
 
     def _build_policy(self) -> str:
-        return replace_patterns(super()._build_policy(), (r'await request.relay_to\("voicemail"\)', "pass"))
+        return edit_step(super()._build_policy(), "call_voicemail", (r'await request.relay_to\("voicemail"\)', "pass"))
 
     def _dial(self, kind: str, ring_s: float) -> None:
         self.network.traffic.start_call(["unanswered"]).scenario_name = kind

@@ -115,7 +115,7 @@ class Simulation:
             network.traffic.habits = islice(cycle(scenario.habits), scenario.seed % len(scenario.habits), None)
         for number in setup.NODE_IPS:
             home = directory / str(number)
-            config = setup.build_config(number, home, is_anycast=scenario.is_anycast)
+            config = setup.build_config(number, home, is_anycast=scenario.is_anycast, has_service=scenario.has_service)
             config, node_policy = setup.adapt_to_habits(config, policy) if scenario.habits else (config, policy)
             settings = tomllib.loads(config)
             if not scenario.has_service:

@@ -19,6 +19,7 @@ PHONES = {ALICE: "198.51.100.1", BOB: "198.51.100.2", CAROL: "198.51.100.3", EVE
 NORTH, SOUTH, BOX = "203.0.113.1", "203.0.113.2", "192.0.2.20"
 NAMES = {NORTH: "north", SOUTH: "south", BOX: "box"} | {host: user for user, host in PHONES.items()}
 STRANGER, LANDLINE, MOBILE, PREMIUM = "+498912345", "+4940123456", "+4915112345678", "+499001234567"
+EMERGENCY_PREFIXES = 'emergency_prefixes = { berlin = "+4930198", hamburg = "+4940198" }'
 MWI = {"Event": "message-summary", "Contact": "<sip:phone@198.51.100.1>"}
 
 
@@ -27,15 +28,16 @@ def aor(user: str) -> str:
 
 
 class Provider(PolicyKit):
-    def __init__(self, directory: Path, policy: str = "", extensions=(), suspended=()) -> None:
-        (directory / "sipherd.toml").write_text(tutorial_config())
-        (directory / "routing.py").write_text(policy or tutorial_policy())
+    def __init__(self, directory: Path, policy: str = "", suspended=()) -> None:
+        policy = policy or tutorial_policy()
+        config = tutorial_config(has_service="sipherd.service" in policy)
+        (directory / "sipherd.toml").write_text(config.replace("[service]\n", f"[service]\n{EMERGENCY_PREFIXES}\n"))
+        (directory / "routing.py").write_text(policy)
         certificate(directory, "sip.example.com", stem="tls")
-        users = {aor(user): "secret" for user in (*DOMAINS, *extensions)}
+        users = {aor(user): "secret" for user in DOMAINS}
         super().__init__(settings=directory / "sipherd.toml", users=users)
-        self.phones = PHONES | {user: f"198.51.100.{user}" for user in extensions}
         self.users.suspended.update(map(aor, suspended))
-        for user, host in self.phones.items():
+        for user, host in PHONES.items():
             self.register(f"sip:{aor(user)}", f"sip:{user}@{host}")
 
     def set(self, user: str, **settings: object) -> None:
@@ -44,7 +46,7 @@ class Provider(PolicyKit):
     def dial(self, number: str, user: str = ALICE, method: str = "INVITE", **headers: str) -> Sent:
         """Send a user's request, and return the last message that results."""
         uri = number if ":" in number else f"sip:{quote(number, safe='+*();')}@{aor(user).partition('@')[2]}"
-        caller, source = f"sip:{aor(user)}", f"{self.phones[user]}:5060"
+        caller, source = f"sip:{aor(user)}", f"{PHONES[user]}:5060"
         return self.request(method, uri, caller=caller, source=source, password="secret", headers=headers)[-1]
 
     def call_in(self, number: str = BOB, method: str = "INVITE", source: str = NORTH, **headers: str) -> Sent:

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from loadtests.nodes.tutorial import tutorial_policy
+from loadtests.nodes.tutorial import edit_step, service_for, tutorial_policy
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.simple_agent import SimpleAgent, format_refer_to
 from loadtests.phones.wire import ReceivedSipMessage
@@ -157,9 +157,10 @@ class Site:
             names=names,
             profiles=["caller"] if tracked else None,
             gateways=sets if tracked else None,
+            service=service_for(policy or tutorial_policy()),
         )
         for user in (ALICE, BOB, CAROL, DAVE):  # the tutorial's barring would hide a call to PREMIUM
-            self.kit.users.settings[user] = {"barred": []}
+            self.kit.users.settings[user] = {"allowed": ["premium"]}
         self.worker = self.kit.world.worker
         self.kit.add_address(1, CARRIER)
         self.kit.add_address(2, TRUSTED)
@@ -226,6 +227,6 @@ class Site:
 INNER_VIA = "Via: SIP/2.0/UDP 10.0.0.5;branch=z9hG4bK-inner"
 DEFAULT_POLICY = (ROOT / "conf/routing.py").read_text()
 RESIDENTIAL_POLICY = (ROOT / "conf/examples/residential.py").read_text()
-HIDING_POLICY = tutorial_policy().replace(
-    "request.screen_caller_id()", "request.hide_topology(call_id=True), request.screen_caller_id()"
+HIDING_POLICY = edit_step(
+    tutorial_policy(), "prepare", (r"request.screen_caller_id", r"request.hide_topology(call_id=True), \g<0>")
 )

@@ -55,7 +55,7 @@ class Machine:
         self.cwd = SOURCES  # the reader's current directory
         for name in ("bin", "etc/sipherd", "etc/keepalived", "opt/sipherd/share/sipherd", "var/lib/sipherd"):
             (directory / name).mkdir(parents=True)
-        for path in (SOURCES / "conf/provider.py", *(SOURCES / "conf/failover").iterdir()):
+        for path in (SOURCES / "conf/failover").iterdir():
             (directory / "opt/sipherd/share/sipherd" / path.name).symlink_to(path)
         for name, text in PROGRAMS.items():
             program = directory / "bin" / name

@@ -182,7 +182,8 @@ class RequestHandler:
     def _load_settings_check(self) -> SettingsCheck | None:
         """Run the policy that is in effect, and return the check of its model of user settings."""
         try:
-            schema = run_script(self._process_context.policy_bytecode, self._config.routing.script).settings_schema
+            code, config = self._process_context.policy_bytecode, self._config
+            schema = run_script(code, config.routing.script, config.service).settings_schema
         except ConfigError as error:
             raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"The settings cannot be validated. ({error})") from None
         return None if schema is None else schema.check_changes

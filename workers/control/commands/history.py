@@ -14,6 +14,7 @@ from proxy.constants import SIP_PORT
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.errors import ShmError
 from proxy.limits import causes
+from proxy.numbers.home import Home
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.shm.event_ring import normalize_search_term
@@ -246,7 +247,7 @@ class HistoryCommands(GatewayTableCommands):
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""
         history, text = self.open_event_history(), search_term.strip()
-        digits = normalize_phone_number(text)
+        digits = normalize_phone_number(text, Home(self._process_context.config.service.country))
         if not digits or self.find_gateway(text) or (history.search(text.encode(), 1) and text[0] != "0"):
             return [text.encode()] if text else []
         names = [

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from loadtests.nodes.tutorial import insert_before_routing
+from loadtests.nodes.tutorial import edit_step, insert_before_routing
 from proxy.sip.message import Message
 from tests.support.features.toll_fraud_agents import (
     ALICE,
@@ -157,7 +157,7 @@ def test_pbx_chooses_within_its_number_block(tmp_path, claimed, presented):
 
 
 def test_policy_without_screening_gets_no_number_in_an_anonymous_from(tmp_path):
-    site = Site(tmp_path, tutorial_policy().replace("request.screen_caller_id()", ""))
+    site = Site(tmp_path, edit_step(tutorial_policy(), "prepare", (r"request.screen_caller_id\(\)", "")))
     dial(site.alice, LANDLINE, f"<sip:{VICTIM}@anonymous.invalid>")
     assert VICTIM.encode() not in last_call(site.carrier).data
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from loadtests.nodes.tutorial import edit_step
 from tests.support.features.toll_fraud_agents import (
     ALICE,
     BOB,
@@ -156,7 +157,7 @@ def test_call_from_a_trusted_address_is_billed_to_it(tmp_path):
 
 @pytest.mark.parametrize("attended", [False, True])
 def test_park_recall_does_not_dial_the_from_of_a_gateway(tmp_path, attended):
-    anybody_parks = tutorial_policy().replace("request.transferred_by or", "True or")
+    anybody_parks = edit_step(tutorial_policy(), "park_or_retrieve", ("request.transferred_by or", "True or"))
     site = Site(tmp_path, anybody_parks)
     site.alice.dial(LANDLINE, to=TO_PREMIUM)
     call = site.carrier.calls[0]

@@ -6,7 +6,7 @@ import ssl
 
 import pytest
 
-from loadtests.nodes.tutorial import tutorial_config, tutorial_policy
+from loadtests.nodes.tutorial import read_code_blocks
 from proxy.errors import SipherdError
 from sipherd.cluster_setup import first_node
 from sipherd.cluster_setup.host_setup import HostSetup
@@ -23,14 +23,13 @@ FILE_PARTS = ("keys", "database", "relay", "rotation", "backup")
 
 
 class Machine(SystemdRoot):
-    """A machine with the tutorial's two files, and with rtpengine as Debian installs it."""
+    """A machine with the tutorial's configuration, and with rtpengine as Debian installs it."""
 
     def __init__(self, root):
         self.path, self.commands = root / "etc/sipherd/sipherd.toml", []
         super().__init__(root, self.path)
-        text = tutorial_config().replace("/var/lib", f"{root}/var/lib").replace("192.0.2.10", "127.0.0.1")
+        text = read_code_blocks("toml")[0].replace("/var/lib", f"{root}/var/lib").replace("192.0.2.10", "127.0.0.1")
         self.write("etc/sipherd/sipherd.toml", text)
-        self.write("etc/sipherd/routing.py", tutorial_policy())
         self.write("lib/systemd/system/rtpengine-daemon.service", "[Service]\nExecStart=/usr/bin/rtpengine\n")
         self.write(RELAY_FILE, DEBIAN_RELAY)
         (root / "var/lib/sipherd").mkdir(parents=True)
@@ -91,7 +90,7 @@ def test_tutorials_files_become_a_complete_machine_once(machine):
 @pytest.mark.parametrize("name", ["rtp-ports.conf", "rtpengine-restart.conf"])
 @pytest.mark.parametrize("relay", ["127.0.0.1:2223", "1 == udp:localhost:2223=2"])
 def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, relay):
-    prepared.edit("[auth]", f'[media]\nrtpengine = ["{relay}"]\n[auth]')
+    prepared.edit("[service]", f'[media]\nrtpengine = ["{relay}"]\n[service]')
     prepared.set_up("relay")
     (prepared.root / "etc/systemd/system/rtpengine-daemon.service.d" / name).unlink()
     (warning,) = prepared.list_service_warnings()
@@ -130,7 +129,7 @@ def test_drop_in_that_the_operator_has_emptied_causes_no_restart(prepared):
 
 
 def test_relay_on_another_machine_is_neither_reported_nor_set_up(prepared):
-    prepared.edit("[auth]", '[media]\nrtpengine = ["198.51.100.77:2223"]\n[auth]')
+    prepared.edit("[service]", '[media]\nrtpengine = ["198.51.100.77:2223"]\n[service]')
     prepared.set_up()
     assert (prepared.read(RELAY_FILE), prepared.list_service_warnings()) == (DEBIAN_RELAY, [])
     with pytest.raises(SipherdError, match="no relay on this machine"):
@@ -164,7 +163,7 @@ def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, l
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
 def test_keys_in_use_are_never_replaced(machine, existing):
     machine.write(f"etc/sipherd/{existing}", "the operator's")
-    machine.edit("[auth]", "[cluster]\n[auth]")
+    machine.edit("[service]", "[cluster]\n[service]")
     assert machine.set_up("keys") == []
 
 

@@ -1,0 +1,71 @@
+"""What an authenticated user's short number means. That depends on the country of the user's public number."""
+
+from __future__ import annotations
+
+from proxy.core.context import WorkerContext
+from proxy.core.request import ServerRequest
+from proxy.core.user import User
+from proxy.features.auth.known_users import get_number_owner, get_profile
+from proxy.numbers.home import Home
+from proxy.numbers.short_codes import load_short_codes
+from proxy.shm.history import EventKind, HistoryEvent
+from proxy.sip.uri import unescape_user
+
+
+def is_emergency_number_for(worker: WorkerContext, user: User, number: bytes) -> bool:
+    """Return True for an emergency number of the node, or of the user's country unless it is a colleague's extension.
+
+    India's 100, for example, is a usual extension at providers elsewhere.
+    """
+    if worker.emergency_call_matcher.is_emergency_number(number):
+        return True
+    is_listed = number.decode("latin-1") in _find_home(worker, user).emergency_numbers
+    return is_listed and not get_number_owner(worker, number, user.domain)
+
+
+def mark_emergency_call(request: ServerRequest, user: User) -> None:
+    """Make a request an emergency call if it has an emergency number of its user's country, or one after `*67`."""
+    is_marked = request.worker.emergency_call_matcher.has_emergency_request_uri(request.message)
+    if not is_marked and is_emergency_number_for(request.worker, user, _read_dialled(request, user)):
+        request.message.has_prefixed_emergency_number = True
+
+
+def is_call_to_free_short_code(request: ServerRequest, user: User) -> bool:
+    """Return True for a call to a number such as 988, unless that is a colleague's extension."""
+    dialled, country = _read_dialled(request, user), _find_home(request.worker, user).country
+    number = load_short_codes(country).parse(dialled.decode("latin-1")) if country and dialled.isdigit() else None
+    return number is not None and number.is_essential and not get_number_owner(request.worker, dialled, user.domain)
+
+
+def report_emergency_call(request: ServerRequest, user: User) -> None:
+    """Raise the event `emergency_call`."""
+    worker, message = request.worker, request.message
+    worker.log.add_to_event_history(
+        HistoryEvent(
+            EventKind.EMERGENCY_CALL,
+            worker.wall_ms,
+            user.aor,
+            source=request.source.hostport,
+            call_id=message.call_id,
+            number=_read_dialled(request, user) or worker.emergency_call_matcher.dialled_number(message.uri),
+            account=_find_own_number(worker, user),
+        )
+    )
+
+
+def _find_own_number(worker: WorkerContext, user: User) -> bytes:
+    """Return a user's public number without waiting for a database; else the user's name."""
+    return get_profile(worker, user.aor).number.encode() or user.name
+
+
+def _find_home(worker: WorkerContext, user: User) -> Home:
+    """Return where a user dials. The provider's `Home` is a feature of the worker."""
+    return (worker.features.get(Home) or Home()).of(_find_own_number(worker, user).decode("latin-1"))
+
+
+def _read_dialled(request: ServerRequest, user: User) -> bytes:
+    """Return the number in the Request-URI without a prefix such as `*67`; b"" for a service URN."""
+    if request.message.uri.scheme == b"urn":
+        return b""
+    text = unescape_user(request.message.uri.user.partition(b";")[0]).removeprefix(b"+").removesuffix(b"#")
+    return _find_home(request.worker, user).split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")

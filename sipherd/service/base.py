@@ -1,0 +1,44 @@
+"""What all parts of the service share: the provider's settings, and the names of what `[service]` declares."""
+
+from __future__ import annotations
+
+from datetime import UTC
+from typing import Final
+from urllib.parse import quote
+
+import sipherd
+
+PROFILE: Final = "caller"  # counts the calls to carriers by payer
+TABLE: Final = "spent"  # today's spending, and who has called an emergency number
+
+
+class ServiceBase:
+    """The base of the classes from which `Service` gets its steps."""
+
+    def __init__(self, settings: sipherd.ServiceSettings) -> None:
+        self.settings = settings
+        self.home = settings.home
+        self.zone = settings.zone or UTC
+        self._exists_by_gateway_set: dict[str, bool] = {}
+
+    def has_gateways(self, request: sipherd.Request, name: str) -> bool:
+        """Return True if the configuration has the section `[gateways.NAME]`."""
+        if name not in self._exists_by_gateway_set:
+            try:
+                request.has_free_gateway(name)
+                self._exists_by_gateway_set[name] = True
+            except ValueError:
+                self._exists_by_gateway_set[name] = False
+        return self._exists_by_gateway_set[name]
+
+
+def build_uri(aor: str) -> str:
+    """Return the SIP URI of a user's address of record."""
+    name, _, domain = aor.rpartition("@")
+    return f"sip:{quote(name, safe='+')}@{domain}"
+
+
+async def find_colleague(request: sipherd.Request, user: sipherd.User, name: str) -> sipherd.User | None:
+    """Return the user of the same tenant who has a name, an extension or a number."""
+    found = await request.find_user(name, user.domain)
+    return found if found is not None and found.domain == user.domain else None

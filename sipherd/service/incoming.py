@@ -1,0 +1,134 @@
+"""Calls to a user: screening, ringing, forwarding and voicemail."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import sipherd
+from sipherd.service.base import build_uri
+from sipherd.service.emergency import EmergencyCalls
+from sipherd.service.groups import MAX_TARGETS, find_reason, list_members, list_phones, ring_members
+from sipherd.service.opening_hours import is_within_hours
+from sipherd.service.user_settings import UserSettings
+from sipherd.service.voicemail import Voicemail
+
+_FORWARD_BY_REASON: Final = {
+    "unconditional": "forward_always",
+    "time-of-day": "forward_closed",
+    "user-busy": "forward_busy",
+    "no-answer": "forward_no_answer",
+    "unavailable": "forward_unreachable",
+}
+
+
+class IncomingCalls(Voicemail, EmergencyCalls):
+    """The steps of a call or a message to a user."""
+
+    async def call_user(
+        self, request: sipherd.Request, callee: sipherd.User, colleague: sipherd.User | None = None
+    ) -> None:
+        """Ring a user, or divert the call as the user's settings say.
+
+        `colleague` is the user who has dialled or forwarded to the callee's extension, at any hour.
+        """
+        settings: UserSettings = callee.settings
+        is_call = request.method == "INVITE"
+        callers = self.find_emergency_callers(request, callee, request.uri.user) if is_call else []
+        if callers or (is_call and self.is_marked_as_callback(request)):
+            await self.ring_for_callback(request, callee, callers)
+        elif settings.blocked_callers and await self.is_blocked(request, callee):
+            request.reply(603)
+        elif not is_call:
+            await request.relay(await request.lookup_number())
+        elif settings.reject_anonymous and request.is_anonymous:
+            request.reply(433)
+        elif settings.forward_always and _read_target(callee, "forward_always"):
+            await self.divert(request, callee, "unconditional")
+        elif settings.do_not_disturb:
+            await self.divert(request, callee, "do-not-disturb")
+        elif colleague is None and not self.is_open(request, callee):
+            await self.divert(request, callee, "time-of-day")
+        elif settings.members:
+            if reason := await self.ring_group(request, callee, colleague):
+                await self.divert(request, callee, reason)
+        elif reason := await self.ring(request, callee):
+            await self.divert(request, callee, reason)
+
+    async def ring(self, request: sipherd.Request, callee: sipherd.User) -> str:
+        """Ring a user's phones. Return why they have not answered (RFC 5806), or "" if nothing is left to do."""
+        settings: UserSettings = callee.settings
+        has_next_step = (
+            settings.forward_no_answer or settings.forward_unreachable or self.has_gateways(request, "voicemail")
+        )
+        timeout = settings.ring_seconds if has_next_step or "ring_seconds" in settings.model_fields_set else None
+        result = await request.relay(await request.lookup_number(), timeout=timeout)
+        if result.ok or request.cancelled:
+            return ""
+        is_wrong_extension = result.response and result.status in (403, 404, 484) and request.uri.user != callee.name
+        reason = find_reason(result)
+        return "" if is_wrong_extension or (await request.follow_redirect(result)).ok else reason
+
+    async def ring_group(self, request: sipherd.Request, group: sipherd.User, colleague: sipherd.User | None) -> str:
+        """Ring the members of a group who are available, except the caller. The result is as for `ring`."""
+        members = [
+            member
+            for member in await list_members(request, group)
+            if not member.settings.do_not_disturb and (colleague is None or member.aor != colleague.aor)
+        ]
+        return await ring_members(request, group, members)
+
+    async def ring_for_callback(
+        self, request: sipherd.Request, callee: sipherd.User | None, callers: list[str]
+    ) -> None:
+        """Ring every phone that an emergency centre may want, whatever the settings say, and divert nothing."""
+        users = [] if callee is None else await list_members(request, callee)
+        phones = [] if callee is None else await request.lookup_number()
+        for aor in callers:
+            phones += [] if any(aor == user.aor for user in users) else request.lookup(build_uri(aor))
+        phones += await list_phones(request, users[1:])
+        result = await request.relay(phones[:MAX_TARGETS], continue_on_6xx=True)
+        if 300 <= result.status < 400:
+            request.reply(480)
+
+    async def divert(self, request: sipherd.Request, callee: sipherd.User, reason: str) -> None:
+        """Forward a call to the number that the user has set for a reason. Voicemail takes what is left."""
+        setting = _FORWARD_BY_REASON.get(reason)
+        target = _read_target(callee, setting) if setting else ""
+        if not (target and (await request.forward(target, by=callee, reason=reason)).ok):
+            await self.call_voicemail(request, callee, reason)
+
+    def is_open(self, request: sipherd.Request, callee: sipherd.User) -> bool:
+        """Return True during a user's opening hours."""
+        settings: UserSettings = callee.settings
+        return not settings.has_opening_hours or is_within_hours(request.now(settings.time_zone or self.zone), settings)
+
+    async def is_blocked(self, request: sipherd.Request, callee: sipherd.User) -> bool:
+        """Return True if the asserted or the presented number of the caller is in the callee's `blocked_callers`."""
+        uris = [request.from_uri]
+        for value in request.headers.get_all("P-Asserted-Identity", split=True):
+            with suppress(ValueError):
+                uris.append(sipherd.NameAddr(value).uri)
+        numbers = [await self._find_caller_number(request, uri, callee) for uri in uris]
+        return any(
+            number.startswith(blocked[:-1]) if blocked.endswith("*") else number == blocked
+            for number in numbers
+            for blocked in callee.settings.blocked_callers
+        )
+
+    async def _find_caller_number(self, request: sipherd.Request, uri: sipherd.Uri, callee: sipherd.User) -> str:
+        """Return the public number that a caller's URI stands for, or "". Only a relay replaces extensions."""
+        number = sipherd.parse_number(uri.user, self.home, from_carrier=True)
+        if (
+            not request.gateway
+            and not uri.user.startswith("+")
+            and (user := await request.find_user(uri.user, uri.host))
+        ):
+            return "" if user.domain == callee.domain else user.number
+        return "" if number is None else number.e164
+
+
+def _read_target(user: sipherd.User, setting: str) -> str:
+    """Return the number or the colleague in a setting, or "". A tenant's setting may name the user who inherits it."""
+    name, _, domain = str(getattr(user.settings, setting)).partition("@")
+    return name if name != user.name and domain.lower() in ("", user.domain) else ""

@@ -1,0 +1,54 @@
+"""Calls to carriers, within the barring and the limits of the user who pays."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import sipherd
+from sipherd.service.base import PROFILE
+from sipherd.service.spending import Spending
+from sipherd.service.user_settings import UserSettings
+
+_ORDINARY_CLASSES: Final = frozenset(("national", "mobile", "international", "toll_free", "shared_cost"))
+
+
+class OutgoingCalls(Spending):
+    """The steps of a call that leaves through a carrier."""
+
+    def __init__(self, settings: sipherd.ServiceSettings) -> None:
+        super().__init__(settings)
+        self._emergency_routes = tuple(settings.emergency_prefixes.values())
+
+    async def call_carrier(self, request: sipherd.Request, payer: sipherd.User, number: sipherd.Number) -> None:
+        """Send a call to a carrier. `payer` is the caller, or the user who forwards or transfers the call."""
+        price = self.find_price(number)
+        minutes = self.count_minutes_left(request, payer, price) if price else 0
+        limit = payer.settings.call_limit
+        if number.is_emergency or number.digits.startswith(self._emergency_routes):  # no forward may reach a centre
+            request.reply(404)
+        elif not number.is_essential and self.is_barred(payer, number):
+            request.reply(403, "Number barred")
+        elif price and not minutes:
+            request.reply(403, "Spending cap reached")
+        elif not request.join_profile(PROFILE, payer.aor, limit=limit + 1 if number.is_essential else limit):
+            request.reply(486, "Too many calls")
+        else:
+            if price:
+                self.start_charging(request, price, minutes)
+            request.change_uri(user=number.digits)
+            if request.to_uri.user != number.digits and not request.transferred_by:  # a forward keeps the first callee
+                request.change_to(user=number.digits)
+            await request.relay_to(self.select_carriers(request, payer, number))
+
+    def is_barred(self, payer: sipherd.User, number: sipherd.Number) -> bool:
+        """Return True if one of a number's classes is barred, or is expensive and not allowed by name."""
+        settings: UserSettings = payer.settings
+        if not number.classes.isdisjoint(settings.barred):
+            return True
+        return number.is_expensive and not (number.classes - _ORDINARY_CLASSES).issubset(settings.allowed)
+
+    def select_carriers(
+        self, request: sipherd.Request, payer: sipherd.User, number: sipherd.Number
+    ) -> str | sipherd.Routes:
+        """Return the gateways for a call, as `relay_to` takes them."""
+        return "mobile" if "mobile" in number.classes and self.has_gateways(request, "mobile") else "carriers"
