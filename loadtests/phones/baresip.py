@@ -111,6 +111,7 @@ class Baresip:
         server_host: str = "",
         more: str = "",
         has_jitter_buffer: bool = True,
+        domain: str = DOMAIN,
     ) -> None:
         if not shutil.which("baresip"):
             raise AssertionError("baresip is missing: apt-get install baresip (./test does it)")
@@ -122,7 +123,7 @@ class Baresip:
         self.rtp_ports = range(rtp, rtp + 20)
         host = f"[{local}]" if ":" in local else local
         self.server = f"{server_host or host}:{server_port}"
-        self.domain = DOMAIN if outbound else self.server
+        self.domain = domain if outbound else self.server
         route = f';outbound="sip:{self.server};transport={transport}"' if outbound else ""
         write_tone(directory / "tone.wav", tone)
         (directory / "config").write_text(

@@ -135,7 +135,7 @@ def test_callback_is_never_diverted_or_blocked(site):
         assert [site.reached(sent), site.reached(site.answer(sent[-1], status, headers=redirect))] == [ANN, expected]
 
 
-@pytest.mark.parametrize("extension", ["3", "300001"])
+@pytest.mark.parametrize("extension", ["3", "300001", "30000001"])
 def test_extension_without_a_number_presents_the_main_number_and_gets_the_callback(site, extension):
     site.users.tenants[ACME] = {"number": MAIN_NUMBER}
     user = site.add(f"{extension}@{ACME}", forward_always=OUTSIDE)

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import base64
-import hmac
-import json
 import os
 import signal
-import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -17,8 +13,8 @@ import pytest
 from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from tests.support.servers.process_harness import SETTINGS, wait_for
+from tests.support.servers.webhook_receiver import SECRET, receiving_events
 
-KEY = b"0123456789abcdef"
 NODE_SETTINGS = SETTINGS.replace("[node]", '[node]\ndomains = ["example.com"]')
 MORE = f"""
 [dialog]
@@ -27,28 +23,10 @@ capacity = 1000
 delete_delay = 0
 [webhook]
 url = "http://127.0.0.1:PORT/events"
-secret = "whsec_{base64.b64encode(KEY).decode()}"
+secret = "{SECRET}"
 batch = 3
 """
 KILLED_ROLES = ("timekeeper", "lookups", "udp worker 1", "udp worker 2", "udp worker 3")
-
-
-class Receiver(BaseHTTPRequestHandler):
-    """An HTTP handler that checks the signature and stores the events."""
-
-    events: list[dict[str, Any]]
-
-    def do_POST(self) -> None:
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        name, sent_at = self.headers["webhook-id"], self.headers["webhook-timestamp"]
-        signed = hmac.digest(KEY, f"{name}.{sent_at}.".encode() + body, "sha256")
-        assert self.headers["webhook-signature"] == "v1," + base64.b64encode(signed).decode()
-        self.events += json.loads(body)["events"]
-        self.send_response(204)
-        self.end_headers()
-
-    def log_message(self, *_: object) -> None:
-        pass
 
 
 @pytest.fixture
@@ -59,22 +37,8 @@ def port() -> int:
 @pytest.fixture
 def receive(port: int) -> Iterator[Any]:
     """A function that starts the webhook receiver and returns its list of events."""
-    servers: list[tuple[ThreadingHTTPServer, threading.Thread]] = []
-
-    def begin() -> list[dict[str, Any]]:
-        events: list[dict[str, Any]] = []
-        handler = type("RecordingReceiver", (Receiver,), {"events": events})
-        server = ThreadingHTTPServer(("127.0.0.1", port), handler)
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        servers.append((server, thread))
-        return events
-
-    yield begin
-    for server, thread in servers:
-        server.shutdown()
-        thread.join()
-        server.server_close()
+    with ExitStack() as stack:
+        yield lambda: stack.enter_context(receiving_events(port))
 
 
 def kill(server, *roles: str) -> None:

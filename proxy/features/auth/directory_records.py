@@ -22,6 +22,7 @@ TENANT_RECORD: Final = b"t"  # a `TenantRecord`
 TENANT_NAME: Final = ""  # with a domain, the address of a tenant; no user or alias has this name
 STATE_KEY: Final = b"@state"
 _MIN_DIGITS_WITHOUT_PLUS: Final = 7
+_MAX_EXTENSION_DIGITS: Final = 8  # in a tenant that has a main number
 
 ValuesByDomain = dict[str, str]
 
@@ -70,7 +71,9 @@ def decode_tenant(text: str | None) -> TenantRecord:
 def decode_profile(text: str, name: str, tenant: TenantRecord) -> Profile:
     """Return a user's profile. Without a number in the record, that is a public name, or else the main number."""
     number, _, display_name = text.partition(" ")
-    return Profile(number or (name if is_public_number(name) else tenant.number), display_name)
+    is_long_extension = len(tenant.number) > 0 and name.isdigit() and len(name) <= _MAX_EXTENSION_DIGITS
+    is_presented = is_public_number(name) and not is_long_extension
+    return Profile(number or (name if is_presented else tenant.number), display_name)
 
 
 class DirectoryState(NamedTuple):
