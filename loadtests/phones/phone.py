@@ -91,9 +91,15 @@ class Phone:
         return None
 
     def receive_final_response(self, method: str = "") -> ReceivedSipMessage:
-        """Return the next final response of any status, skipping other messages."""
-        packet = self.receive_matching(lambda packet: packet.status >= 200 and method in ("", packet.method))
+        """Return the next final response of any status, skipping other messages and retransmitted INVITE responses."""
+
+        def is_wanted(packet: ReceivedSipMessage) -> bool:
+            is_retransmitted = packet.method == "INVITE" and packet.data in self.seen_datagrams
+            return packet.status >= 200 and method in ("", packet.method) and not is_retransmitted
+
+        packet = self.receive_matching(is_wanted)
         assert packet is not None, f"{self.user} expected a final response"
+        self.seen_datagrams.add(packet.data)
         return packet
 
     def send_request_with_digest_auth(self, method: str, to_user: str, credentials: Credentials) -> ReceivedSipMessage:
