@@ -29,7 +29,7 @@ class BranchHook(Feature):
         earlier_targets = [] if request.fork is None else [branch.target for branch in request.fork.branches]
         gateways = dict(request.forwarding.gateways_tried or ())
         for target in targets:
-            if target not in earlier_targets:
+            if target not in earlier_targets and target.forward is None:
                 gateway_name = gateways.get(target)
                 self._handler(request, target, None if gateway_name is None else gateway_name.decode())
                 spare = target.fallback_outbound_flow

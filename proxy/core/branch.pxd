@@ -27,6 +27,7 @@ cdef class BranchEventHandler:
     cdef public long long final_response_deadline_ms
     cdef public bytes dialog_key, dialog_id, answered_tag
     cdef public ReplyRewriter response_rewriter
+    cdef public object group
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_branch_resolved(self, Branch branch, object dns_result)

@@ -6,6 +6,7 @@ See RFC 3261 §16.6 and §16.7. `Fork` starts and controls the branches.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from proxy.constants import SIP_PORT
 from proxy.core.branch_states import (
@@ -40,6 +41,7 @@ CHALLENGE_STATUSES = (401, 407)
 STATUS_FLOW_FAILED = 430  # RFC 5626 §11.6
 DEFAULT_FAILOVER_STATUSES = frozenset({408, 500, 502, 503, 504})  # of a gateway or a fixed contact
 _UNREACHABLE_STATUSES = (408, STATUS_FLOW_FAILED)
+_HIGHEST_Q = 1_000  # in thousandths; a target has it by default
 
 
 class BranchEventHandler:
@@ -58,6 +60,7 @@ class BranchEventHandler:
     dialog_id: bytes
     answered_tag: bytes  # set when a gateway answers, in case it answers a second time
     response_rewriter: ReplyRewriter | None  # optional rewriter for forwarded responses
+    group: Any  # the `ForkGroup` while the INVITE has parallel forwards, and otherwise None
     forwarding_attempt_number: int  # counts the `relay()` calls that have used this fork
     final_response_deadline_ms: int  # wall-clock time at which the latest `relay()` times out; 0 for never
 
@@ -161,6 +164,8 @@ class Branch(TransactionUser):
         if client is not self.client_transaction or fork is None:
             return
         try:
+            if fork.group is not None and (response := fork.group.filter_response(fork, response)) is None:
+                return
             if not (
                 self.is_gateway and 200 <= response.status < 300 and fork.intercept_late_answer(self, response, now)
             ):
@@ -248,22 +253,27 @@ def group_by_q(targets: list[Target]) -> list[list[Target]]:
     """Group targets by q value for serial forking.
 
     The groups are in ascending order of q, so that `pop()` gives the next group to try. If there
-    are more than `MAX_BRANCHES` targets, those with the lowest q are omitted.
+    are more than `MAX_BRANCHES` targets, those with the lowest q are omitted. A forward without a q of
+    its own joins the first group, because many phones register with a q below 1.
     """
     if len(targets) > MAX_BRANCHES:
         targets = sorted(targets, key=_target_q, reverse=True)[:MAX_BRANCHES]
     groups: list[list[Target]] = []
     for target in sorted(targets, key=_target_q):
-        if groups and groups[-1][0].q == target.q:
+        if groups and (groups[-1][0].q == target.q or _joins_first_group(target, groups[-1])):
             groups[-1].append(target)
         else:
             groups.append([target])
     return groups
 
 
+def _joins_first_group(target: Target, group: list[Target]) -> bool:
+    return target.forward is not None and target.q == _HIGHEST_Q and group[0].forward is None
+
+
 def _target_q(target: Target) -> int:
-    """Return a target's q value, as a sort key."""
-    return target.q
+    """Return a target's sort key: by its q value, and a forward after the others."""
+    return 2 * target.q + (0 if target.forward is None else 1)
 
 
 def _response_rank(status: int) -> tuple[int, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from proxy.core.forwarding import ForwardingState
-from proxy.limits.bounds import MAX_CSEQ
+from proxy.limits.bounds import MAX_CSEQ, MAX_FORWARDS_PER_CALL
 from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
@@ -11,7 +11,8 @@ from proxy.sip.message import Message, parse
 # A Record-Route parameter; route.py collects those that start with "calle". It needs no signature,
 # because it lets a caller do no more than choose its own CSeq.
 CSEQ_OFFSET_ROUTE_PARAM = b";callee-cseq="
-MAX_CSEQ_OFFSET = MAX_CHALLENGES  # each challenge of a gateway adds 1
+_CSEQS_PER_FORWARD = MAX_CHALLENGES + 1  # each challenge of a gateway adds 1
+MAX_CSEQ_OFFSET = MAX_FORWARDS_PER_CALL * _CSEQS_PER_FORWARD - 1
 _CHANGED_FLAG = MAX_CSEQ + 1  # set in `original_cseq`, because 0 is a valid CSeq too (RFC 3261 §8.1.1.5)
 
 
@@ -23,6 +24,15 @@ def keep_original_cseq(forwarding_state: ForwardingState) -> None:
 def read_original_cseq(original_cseq: int) -> int:
     """Return the CSeq in a value that `keep_original_cseq` has stored."""
     return original_cseq & MAX_CSEQ
+
+
+def first_cseq_offset(forwarding_state: ForwardingState) -> int:
+    """Return by how much a request's CSeq is increased before any challenge.
+
+    Each parallel forward has numbers of its own. Otherwise a carrier that gets two of them would reject the second as a
+    merged request (RFC 3261 §8.2.2.2).
+    """
+    return max(forwarding_state.forward_number - 1, 0) * _CSEQS_PER_FORWARD
 
 
 def increase_cseq(forwarding_state: ForwardingState, increment: int) -> None:
@@ -48,7 +58,7 @@ def read_cseq_offset(route: bytes) -> int:
     Route entry; 0 if there is no valid value.
     """
     digits = route.partition(CSEQ_OFFSET_ROUTE_PARAM)[2].partition(b";")[0]
-    shift = int(digits) if len(digits) == 1 and digits.isdigit() else 0
+    shift = int(digits) if len(digits) <= 2 and digits.isdigit() else 0
     return shift if shift <= MAX_CSEQ_OFFSET else 0
 
 

@@ -62,7 +62,7 @@ def diagnose_branch(branch: Branch, rejected_by: bytes) -> bytes:
     if rejected_by != REJECTED_NO_ANSWER:
         return default_cause(rejected_by, branch.status)
     status, target = branch.failure_status, branch.target
-    if status // 100 == 3:
+    if status // 100 == 3 or (target.forward is not None and not branch.has_provisional_response):
         return causes.REDIRECTED
     if target.push_notification_data is not None and branch.client_transaction is None:
         return causes.PUSH_TIMEOUT

@@ -44,7 +44,9 @@ def _encode_attempts(forwarding: ForwardingState, branches: list[Branch]) -> byt
 
 
 def _has_failed(branch: Branch, later_branches: list[Branch]) -> bool:
-    """Return False for a branch that is open, was cancelled, or was repeated with credentials."""
+    """Return False for a branch that is open, was cancelled, was repeated with credentials, or is in `forwards`."""
+    if branch.target.forward is not None:
+        return False
     if branch.failure_status in CHALLENGE_STATUSES:
         return not any(later.target is branch.target for later in later_branches)
     return branch.failure_status not in (0, _REQUEST_TERMINATED)

@@ -111,7 +111,7 @@ class Fork(ResponseContext):
         self.is_in_dialog = len(forwarding_state.message.to_tag) > 0
         self.dialog_key = self.dialog_id = self.answered_tag = EMPTY_BYTES
         self.dialog_observer = None  # set if the dialog is tracked
-        self.response_rewriter = None
+        self.response_rewriter = self.group = None
         self.owner: ForkResultHandler | None = owner
         # untried groups of equal q, the best last
         self.untried_q_value_groups: list[list[Target]] | None = None
@@ -229,6 +229,9 @@ class Fork(ResponseContext):
         lookup is needed, and otherwise when the lookup completes.
         """
         branch = self.add_branch(target, max_breadth)
+        if target.forward is not None:
+            target.forward.start(self, branch)
+            return
         if target.push_notification_data is not None:
             for feature in self.worker.features.hooks_for_delay_branch:
                 if feature.delay_branch(branch, now):
@@ -393,12 +396,15 @@ class Fork(ResponseContext):
         elif branch.state != FINAL_RESPONSE_RECEIVED:
             if status == 503 and self._try_next_address(branch, now):
                 return
-            observer = self.dialog_observer
-            if status == 487 and observer is not None and observer.failover.on_487_response(self, branch):
+            if status == 487 and self.is_487_of_ring_timeout(branch):
                 self._report_branch_ended(branch, message)
                 self.close_branch(branch, 408, None, now)
             else:
                 self.close_branch(branch, status, message, now)
+
+    def is_487_of_ring_timeout(self, branch: Branch) -> bool:
+        """Return True if a branch's 487 follows a ring timeout that waited for it, here or on a peer (rule R23)."""
+        return self.dialog_observer is not None and self.dialog_observer.failover.on_487_response(self, branch)
 
     def intercept_late_answer(self, branch: Branch, message: Message, now: float) -> bool:
         """Hang up a gateway whose 2xx no live call can take. Return False if the 2xx is to be forwarded."""
@@ -432,6 +438,8 @@ class Fork(ResponseContext):
                 self._forward_response(status, message, branch, now)
                 if self.dialog_observer is not None:
                     self.dialog_observer.forks.on_response(self, status, message, branch)
+        if self.group is not None:
+            self.group.on_progress(self)
         if branch.is_cancel_pending:
             self._cancel_branch(branch, now)
 
@@ -448,19 +456,51 @@ class Fork(ResponseContext):
             if not branch.is_timed_out:
                 self._count_branch_ended()
         if is_first:
-            self.untried_q_value_groups = None
-            if self.open_branch_count:
+            if self.group is not None:
+                self.group.end_other_forks(self, now)
+            self._release(now)
+
+    def _release(self, now: float) -> None:
+        """Cancel the open branches after the final response, notify the owner, and keep only what a late 2xx needs."""
+        self.untried_q_value_groups = None
+        if self.open_branch_count:
+            if self.final_status < 300:
                 self.cancel_reason_headers = _COMPLETED_ELSEWHERE_REASON_HEADER
-                self._cancel_open_branches(now)
-            owner = self.owner
-            self.owner = None
-            if owner is not None:
-                owner.on_fork_succeeded(self, now)
-            if self.dialog_observer is not None:
-                self.dialog_observer.forks.on_fork_succeeded(self)
-            self.forwarding = _FREED_REQUEST_PLACEHOLDER
-            if self.is_invite and self.response_rewriter is not None:
-                self.response_rewriter.release_request()
+            self._cancel_open_branches(now)
+        owner = self.owner
+        self.owner = None
+        if owner is not None:
+            owner.on_fork_succeeded(self, now)
+        if self.dialog_observer is not None:
+            self.dialog_observer.forks.on_fork_succeeded(self)
+        self.forwarding = _FREED_REQUEST_PLACEHOLDER
+        if self.is_invite and self.response_rewriter is not None:
+            self.response_rewriter.release_request()
+
+    def end_with_other_fork(self, other: Fork, now: float) -> None:
+        """End this fork because another one of its group has sent the final response."""
+        self.final_status = other.final_status
+        self.discard_failure_responses()
+        self._release(now)
+
+    def list_branches_of_call(self) -> list[Branch]:
+        """Return the branches of this fork and of the others in its group, except those that stand for forwards."""
+        if self.group is None:
+            return self.branches
+        return [branch for fork in self.group.forks for branch in fork.branches if branch.target.forward is None]
+
+    def report_branches_changed(self) -> None:
+        """Update the branches in the dialog record of a tracked call, for a worker or node that takes it over."""
+        if self.dialog_observer is not None:
+            self.dialog_observer.forks.on_branches_changed(self)
+
+    def offered_request(self) -> Message:
+        """Return the request with the policy's changes to its SDP, but without those of a media relay."""
+        return self.forwarding.message
+
+    def has_queued_answer(self) -> bool:
+        """Return True while a 2xx waits for a media relay."""
+        return False
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a branch's timeout or transport error by trying the target's next address. If
@@ -592,6 +632,8 @@ class Fork(ResponseContext):
             if self.dialog_observer is not None:
                 self.dialog_observer.forks.on_all_branches_failed(self, best)
             self.discard_failure_responses()
+            if self.group is not None:
+                self.group.end_other_forks(self, now)
         self.response_rewriter = None
 
     # -- cancelling -------------------------------------------------------------------------
@@ -626,6 +668,8 @@ class Fork(ResponseContext):
                 )
             self.discard_failure_responses()
             self.untried_q_value_groups = None
+            if self.group is not None:
+                self.group.end_other_forks(self, now)
             self._cancel_open_branches(now)
 
     def discard_if_owned_by_another_worker(self) -> bool:
@@ -644,6 +688,8 @@ class Fork(ResponseContext):
 
         Its branches keep ringing for the worker or node that continues the call, unless the call has ended.
         """
+        if self.group is not None:
+            self.group.discard()
         if self.final_status:
             return
         if self.dialog_observer is not None:
@@ -682,7 +728,7 @@ class Fork(ResponseContext):
             return False
         responding = [
             branch
-            for branch in self.branches
+            for branch in self.list_branches_of_call()
             if (branch.has_provisional_response and branch.state != FINAL_RESPONSE_RECEIVED)
             or (branch.status >= 600 and not self.continues_after_6xx)
         ]
@@ -715,7 +761,7 @@ class Fork(ResponseContext):
         """
         owner = self.owner
         self.dialog_observer = None
-        for branch in self.branches:
+        for branch in self.list_branches_of_call():
             if branch.state == CALLING and branch.client_transaction is not None:
                 branch.state = FINAL_RESPONSE_RECEIVED
                 self.worker.transaction_layer.abandon_transaction(branch.client_transaction)
@@ -828,6 +874,9 @@ class Fork(ResponseContext):
     def _cancel_branch(self, branch: Branch, now: float) -> None:
         """Cancel one branch, now or after its first provisional response (RFC 3261 §9.1)."""
         branch.is_failover_stopped = True
+        if self.group is not None and branch.target.forward is not None:
+            self.group.cancel_forward(self, branch)
+            return
         if branch.state == RESOLVING_DNS and branch.callback_instead_of_resending is not None:
             branch.callback_instead_of_resending(branch, now)  # the previous worker has sent it (rule R22)
         if branch.state == RESOLVING_DNS:

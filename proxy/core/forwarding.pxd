@@ -54,7 +54,7 @@ cdef class ForwardingState:
     cdef public bint adds_record_route
     cdef public HeaderChanges pending_header_changes
     cdef readonly dict headers_before_rewrite
-    cdef public int outgoing_listener
+    cdef public int outgoing_listener, forward_number
     cdef public long long loop_hash
     cdef public list remaining_routes
     cdef public bytes dialog_id

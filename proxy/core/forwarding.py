@@ -65,6 +65,12 @@ MEDIA_RELAY_ROUTE_PARAM = b";callee-relay"
 # target refresh methods: RFC 3261 §12.2, RFC 6665
 _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 _DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % _DEFAULT_MAX_BREADTH
+_COPIED_ATTRIBUTES = (
+    *("message", "request_uri", "addressed_uri", "is_uri_set_by_policy", "uri_from_3xx_or_refer", "loop_hash"),
+    *("top_via", "source_host_and_connection", "own_route_count", "drops_last_route_value", "remaining_routes"),
+    *("adds_record_route", "outgoing_listener", "flow_tokens", "extra_route_params", "our_name_in_responses"),
+    *("dialog_id", "original_cseq", "authenticated_caller", "topology_hiding_state"),
+)
 _request_buffer = BytesBuilder()
 
 
@@ -102,6 +108,7 @@ class ForwardingState:
         self.headers_before_rewrite: dict[int, bytes] = _NO_REWRITTEN_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
+        self.forward_number = 0  # from 1, if this is the copy that routes a parallel forward (fork_group.py)
         self.remaining_routes: list[bytes] | None = None
         self.dialog_id = b""  # ID of the dialog that the request belongs to or creates
         self.dialog: Dialog | None = None  # that dialog, if the call is tracked
@@ -126,6 +133,14 @@ class ForwardingState:
         self.is_source_checked = self.is_source_trusted = False  # the stored result of `has_trusted_source`
         self.our_name_in_responses = b""  # the sender's `our_name`, for the Contact of responses
         self.leg_route: Any = None  # the `LegRoute` to the recipient, if the request's URIs are not enough
+
+    def copy_from(self, other: ForwardingState) -> None:
+        """Take over what the core and the policy have decided so far, but not the gateways that were tried."""
+        for name in _COPIED_ATTRIBUTES:
+            setattr(self, name, getattr(other, name))
+        changes = other.pending_header_changes
+        self.pending_header_changes = None if changes is None else changes.copy_with_headers_removed(())
+        self.headers_before_rewrite = dict(other.headers_before_rewrite)
 
     def top_via_with_received(self) -> bytes:
         """Return the request's top Via with the `received` and `rport` parameters filled in. See
@@ -331,6 +346,7 @@ class ForwardingState:
         signer, source = self.worker.branch_and_route_signer, self.source
         if not self.source_host_and_connection:
             self.source_host_and_connection = source.host + format_connection_id(source) if source.flow else source.host
+        attempt += self.forward_number << 16  # another fork may call the same target
         target_hash = signer.hash_target_for_via_branch(target.uri, target.received, target.path, attempt)
         return signer.make_via_branch(self.message, self.source_host_and_connection, self.get_loop_hash(), target_hash)
 

@@ -101,7 +101,7 @@ class RelayFuture(AsyncOperation):
             branch.is_failover_stopped = True
             fork.on_response_timeout(branch, now)
         if self.fork is not None:
-            _store_branches(fork)
+            fork.report_branches_changed()
 
     def _extend_ring_timeout(self, fork: Fork, attempt: int, timeout: float, now: float) -> bool:
         """Keep waiting if a provisional response has restarted the ring timeout. Return False if
@@ -121,7 +121,7 @@ class RelayFuture(AsyncOperation):
         for branch in fork.branches:
             if branch.forwarding_attempt_number == attempt:
                 branch.final_response_deadline_ms = deadline_ms
-        _store_branches(fork)
+        fork.report_branches_changed()
         if self.stored_invite_key:
             self._store_invite_for_recovery(fork)
         return True
@@ -145,9 +145,3 @@ class RelayFuture(AsyncOperation):
 
 def _open_branches(fork: Fork) -> list[Branch]:
     return [branch for branch in fork.branches if branch.state != FINAL_RESPONSE_RECEIVED and not branch.is_timed_out]
-
-
-def _store_branches(fork: Fork) -> None:
-    """Update the branches in the dialog record of a tracked call, for a worker or node that takes it over."""
-    if fork.dialog_observer is not None:  # the cast is needed to call a C-only method
-        cython.cast(Fork, fork).dialog_observer.forks.on_branches_changed(fork)

@@ -53,7 +53,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public int branch_count_before_last_relay
     cdef public int fallback_response_status
     cdef public bytes rejected_by, failure_cause
-    cdef public object forwarded_by
+    cdef public object forwarded_by, parallel_forward
     cdef public bint is_transfer_invite
     cdef public bytes verified_caller_uri
     cdef public list aors_tried_in_redirects

@@ -122,6 +122,7 @@ class ServerRequest(PolicyRunner):
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.failure_cause = EMPTY_BYTES  # set just before a rejection whose cause `rejected_by` does not show
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
+        self.parallel_forward: Any = None  # the `ParallelForward`, if this is the copy that routes one
         self.is_transfer_invite = False  # built by this server, to call a transfer target
         self.verified_caller_uri = EMPTY_BYTES  # an alias that the sender owns, or the proven URI of a transferee
         # AoRs already tried while following redirects
@@ -129,6 +130,16 @@ class ServerRequest(PolicyRunner):
         # created on first use
         self._uri: Uri | None = None
         self._values_stored_by_policy: dict[Any, Any] | None = None
+
+    def copy_from(self, other: ServerRequest) -> None:
+        """Make a new request a copy of `other`, with the same server transaction but no branches."""
+        self.forwarding.copy_from(other.forwarding)
+        self.datagram = EMPTY_BYTES  # the dialog record has it once, with the branches of the original
+        self.policy, self.server_transaction = other.policy, other.server_transaction
+        self.has_own_route, self.is_resumed_after_takeover = other.has_own_route, other.is_resumed_after_takeover
+        self.is_transfer_invite, self.verified_caller_uri = other.is_transfer_invite, other.verified_caller_uri
+        self.aors_tried_in_redirects = list(other.aors_tried_in_redirects or ())
+        self._values_stored_by_policy = dict(other._values_stored_by_policy or {})
 
     # -- running the policy ---------------------------------------------------------------------
 
@@ -215,6 +226,10 @@ class ServerRequest(PolicyRunner):
         """Send an error response because the policy has failed, and cancel any open branches."""
         if self.stored_invite_replay is not None:
             self.stored_invite_replay.restore_remaining_branches()
+            return
+        if self.parallel_forward is not None:
+            self.final_status = status
+            self.parallel_forward.on_handler_ended()
             return
         self.rejected_by = (
             REJECTED_INTERNAL_ERROR
@@ -471,6 +486,8 @@ class ServerRequest(PolicyRunner):
         assert self.server_transaction is not None
         fork = self.fork = _allocate_fork_object(forwarding)
         fork.init_fork(self, worker, forwarding, self.server_transaction)
+        if self.parallel_forward is not None:
+            self.parallel_forward.group.add_fork(fork)
         # only the responses to INVITE, UPDATE and BYE change a dialog
         if forwarding.dialog is not None and (forwarding.is_invite or self.method in ("BYE", "UPDATE")):
             fork.dialog_observer = observer
@@ -541,6 +558,9 @@ class ServerRequest(PolicyRunner):
 
     def cancel(self, reason: bytes, now: float) -> None:
         """Handle a CANCEL for this INVITE (RFC 3261 §9.2, §16.10); `reason` has Reason lines to pass on."""
+        if self.parallel_forward is not None:
+            self.parallel_forward.cancel(reason)
+            return
         if self.stored_invite_replay is not None:
             self.stored_invite_replay.defer_cancel_until_branches_restored(reason)
             return
@@ -565,7 +585,9 @@ class ServerRequest(PolicyRunner):
             self.stored_invite_replay.restore_remaining_branches()
         fork = self.fork
         self.outcome = None
-        if fork is None:
+        if self.parallel_forward is not None:
+            self.parallel_forward.on_handler_ended()
+        elif fork is None:
             if self.dropped and self.server_transaction is not None:
                 self.worker.transaction_layer.abandon_transaction(self.server_transaction)
             elif self.fallback_response_status and not self.final_status and not self.dropped:
@@ -607,7 +629,7 @@ class ServerRequest(PolicyRunner):
         awaits the result continues and decides what happens next. If the policy has already
         returned, the best failure response is forwarded upstream.
         """
-        if self.is_resumed_after_takeover and _did_other_node_forward_cancel(fork):
+        if self.is_resumed_after_takeover and self.parallel_forward is None and _did_other_node_forward_cancel(fork):
             self.cancelled = fork.cancelled = True
             if self.forwarding.dialog is not None:
                 self.forwarding.dialog.cancelled = True
@@ -627,6 +649,9 @@ class ServerRequest(PolicyRunner):
 
     def _forward_best_failure(self, fork: Fork) -> None:
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
+        if self.parallel_forward is not None:
+            self.parallel_forward.on_handler_ended()
+            return
         if not self.in_dialog and self.forwarding.dialog is None:
             history.add_failed_call_event(self)
         elif not self.in_dialog:
@@ -664,6 +689,8 @@ class ServerRequest(PolicyRunner):
         outcome = self.outcome
         if outcome is not None:
             outcome.fork = outcome.waiter = None
+        if self.parallel_forward is not None:
+            self.parallel_forward.on_call_taken_over_by_peer()
 
     # -- responses ------------------------------------------------------------------------------
 
@@ -706,6 +733,8 @@ class ServerRequest(PolicyRunner):
                 # a branch that waits for a push has stored the request
                 if branch.client_transaction is not None or branch.target.push_notification_data is not None:
                     return False
+                if branch.target.forward is not None and len(branch.via_branch) > 0:
+                    return False
         return True
 
     def reply_address(self) -> Address:
@@ -731,6 +760,9 @@ class ServerRequest(PolicyRunner):
         if self.stored_invite_replay is not None:
             if status >= 200:
                 self.stored_invite_replay.restore_remaining_branches()
+            return
+        if self.parallel_forward is not None:
+            self.parallel_forward.on_local_response(status, reason, headers)
             return
         worker = self.worker
         if status == 200 and self.method == "OPTIONS":
@@ -807,7 +839,7 @@ def _did_other_node_forward_cancel(fork: Fork) -> bool:
     """
     return any(
         branch.status == 487
-        and branch.client_transaction is not None
+        and (branch.client_transaction is not None or branch.target.forward is not None)
         and not branch.is_failover_stopped
         and not 0 < branch.final_response_deadline_ms <= fork.worker.wall_ms + RING_TIMEOUT_TOLERANCE_MS
         for branch in fork.branches

@@ -147,6 +147,8 @@ class ResponseContext(BranchEventHandler):
             for branch in branches:
                 if branch.status == 487:
                     return branch
+        # A barred or unreachable mobile must not hide that the user's phone is busy.
+        branches = [branch for branch in branches if branch.target.forward is None] or branches
         best = branches[best_response_index([candidate.status for candidate in branches])]
         for branch in branches:
             # A challenged branch has become a 503. If its retry got 503 too, only the retry shows why.

@@ -12,7 +12,7 @@ from functools import partial
 
 from proxy.constants import LOCAL_TO_TAG_LENGTH
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import MAX_CSEQ_OFFSET, copy_response_with_cseq, increase_cseq
+from proxy.core.cseq import copy_response_with_cseq, increase_cseq, read_cseq_offset
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
@@ -41,6 +41,7 @@ from proxy.limits.counters import (
 )
 from proxy.registrar.lookup import Target, target_for
 from proxy.sip.address import Address
+from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, ROUTE, VIA
 from proxy.sip.headers import parse_via
 from proxy.sip.message import Message, parse
@@ -124,8 +125,10 @@ def restore_cseq_from_via_branch(
     `next_branch` is the branch of the second Via, and `origin` identifies the host from which the
     request came.
     """
-    for shift in range(min(MAX_CSEQ_OFFSET, response.cseq) + 1):
-        restored = copy_response_with_cseq(response, response.cseq - shift) if shift else response
+    recorded = max(map(read_cseq_offset, response.values(RECORD_ROUTE)), default=0)  # a parallel forward's is higher
+    for shift in (*range(MAX_CHALLENGES + 1), recorded):
+        is_shifted = 0 < shift <= response.cseq
+        restored = copy_response_with_cseq(response, response.cseq - shift) if is_shifted else response
         if worker.branch_and_route_signer.verify_via_branch(response.branch, next_branch, origin, restored):
             return restored
     return response

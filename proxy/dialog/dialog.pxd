@@ -7,10 +7,10 @@ from proxy.dialog.encoding.fields cimport (
 )
 from proxy.dialog.encoding.header cimport (
     count_profiles, read_answered_ms, read_created_ms, read_ended_ms, read_leg_answered_ms, read_leg_state,
-    read_state, read_version, write_end_code, write_profile_count,
+    read_state, read_version, write_end_code,
 )
 from proxy.dialog.encoding.record cimport (
-    read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field, replace_dialog_field,
+    read_dialog_id, format_dialog_id, find_leg_offset, read_leg_field,
 )
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport (
@@ -21,17 +21,16 @@ from proxy.dialog.transitions cimport (
 from proxy.dialog.view cimport DialogView, Party
 from proxy.shm.packed cimport immutable_copy, mutable_copy
 from proxy.sip.message cimport Message
-from proxy.shm.named_values cimport encode_pairs
 
 cdef bytes _NEXT_STATE_BY_STATE_AND_EVENT
 cdef int DIALOG_EVENT_COUNT, STATE_EARLY, STATE_DELETED, EVENT_ACK, EVENT_BYE, EVENT_INVITE_FAILED
 cdef int EVENT_LIFETIME_EXPIRED, END_REASON_FAILED
 cdef int END_REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int LEG_TAG_INDEX, PROFILES_INDEX
-cdef bytes EMPTY_BYTES
+cdef int LEG_TAG_INDEX
+cdef bytes EMPTY_BYTES, PARALLEL_FORWARDS_FIELD
 cdef unsigned long long _NOT_YET_REPLICATED_SENTINEL, WRITE_FAILED_SENTINEL
-cdef int MAX_PROFILES_PER_DIALOG
+cdef int MAX_PROFILES_PER_DIALOG, MAX_PROFILES_WITH_FORWARDS
 cdef int ANSWERED_DIALOGS, EXPIRED_DIALOGS, FAILED_DIALOGS, CALLS_OVER_DIALOG_PROFILE_LIMIT
 cdef int DIALOG_PROFILE_TABLE_FULL_ERRORS
 
@@ -43,6 +42,7 @@ cdef class Dialog(DialogView):
     cdef public Py_ssize_t callee_leg_offset
     cdef public bint from_caller, cancelled, commit_failed, keeps_owner
     cdef public dict staged_optional_fields
+    cdef public bytes forward_key
     cdef int _previous_state
 
     cpdef bint has_leg(self) noexcept
@@ -57,7 +57,6 @@ cdef class Dialog(DialogView):
     cpdef remove(self)
     cpdef set_optional_field(self, bytes name, bytes value)
     cpdef queue_optional_field_for_next_write(self, bytes name, bytes value)
-    @cython.locals(is_full=bint)
     cpdef bint join_profile(self, bytes name, bytes value, unsigned int limit) except -1
     cpdef on_provisional(
         self, Message response, bytes socket, bytes destination, bytes contact=*, bytes nat_address=*, int flags=*
@@ -72,7 +71,7 @@ cdef class Dialog(DialogView):
     cpdef bint on_failure(self, int status) except -1
     cpdef extend_setup_deadline(self)
     cpdef bint end(self, int event, int reason, int code, bint sends_byes=*) except -1
-    @cython.locals(cas_token="unsigned long long", name=bytes, value=bytes, payload=bytes)
+    @cython.locals(cas_token="unsigned long long", name=bytes, value=bytes, payload=bytes, has_forwards=bint)
     cdef bint _write(self, bytearray mutable_record) except -1
     @cython.locals(cas_token="unsigned long long", payload=bytes, leg=Py_ssize_t, tag=bytes)
     cpdef bint reload(self) except -1
@@ -83,6 +82,7 @@ cdef class Dialog(DialogView):
     @cython.locals(payload=bytes, old_record=bytes, offset=int)
     cdef bytearray _with_system_clock_adjustment(self, bytearray mutable_record)
     cdef _on_state_changed(self)
+    cdef bint _has_room_for_profile(self) except -1
     cdef bint _has_just_ended(self) except -1
     @cython.locals(store=DialogStore, did=bytes, hash32="unsigned int")
     cdef bint _add_profile_member(self, bytes key, unsigned int limit) except *

@@ -34,19 +34,18 @@ from proxy.dialog.encoding.header import (
     read_state,
     read_version,
     write_end_code,
-    write_profile_count,
 )
 from proxy.dialog.encoding.layout import (
     BYE_PENDING_FLAGS,
     FLAG_END_INFERRED_FROM_TIMEOUT,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     LEG_TAG_INDEX,
-    PROFILES_INDEX,
     WRITE_FAILED_SENTINEL,
 )
 from proxy.dialog.encoding.optional_fields import (
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_END_FIELD,
+    PARALLEL_FORWARDS_FIELD,
     REJECTED_BY_FIELD,
     SETUP_STATE_FIELD,
     STRAY_BYE_FIELD,
@@ -56,12 +55,11 @@ from proxy.dialog.encoding.record import (
     format_dialog_id,
     read_dialog_id,
     read_leg_field,
-    replace_dialog_field,
 )
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
+from proxy.dialog.feature_state import parallel_forwards
 from proxy.dialog.legs.cseq_shift import note_received_cseq
 from proxy.dialog.legs.pending_byes import choose_end_ms, list_pending_byes, mark_byes_pending, mark_call_abandoned
-from proxy.dialog.legs.reachability import put_address_time_ms
 from proxy.dialog.states import DIALOG_EVENT_COUNT, DialogEvent, DialogState, EndReason, transition_table_as_bytes
 from proxy.dialog.store import DialogStore
 from proxy.dialog.transitions import (
@@ -78,7 +76,7 @@ from proxy.dialog.transitions import (
 )
 from proxy.dialog.view import Arguments, DialogView, Party, Result
 from proxy.errors import ShmError, TableFull
-from proxy.limits.bounds import MAX_PROFILES_PER_DIALOG
+from proxy.limits.bounds import MAX_PROFILES_PER_DIALOG, MAX_PROFILES_WITH_FORWARDS
 from proxy.limits.counters import (
     ANSWERED_DIALOGS,
     CALLS_OVER_DIALOG_PROFILE_LIMIT,
@@ -86,7 +84,6 @@ from proxy.limits.counters import (
     EXPIRED_DIALOGS,
     FAILED_DIALOGS,
 )
-from proxy.shm.named_values import encode_pairs
 from proxy.sip.message import Message
 
 if not cython.compiled:
@@ -132,7 +129,14 @@ class Dialog(DialogView):
     commit_failed: bool  # the last change could not be committed
     # optional fields to write with the next commit
     staged_optional_fields: dict[bytes, bytes] | None
+    forward_key: bytes  # the parallel forward whose terms it shows and changes, until the answer; otherwise empty
     _previous_state: int  # before the last write
+
+    def open_forward(self, key: bytes) -> Dialog | None:
+        """Return a handle that shows the terms of a parallel forward; None if the call has no such forward."""
+        dialog = make_dialog(self.store, self.key, self.encoded_record, self.cas_token)
+        dialog.forward_key, dialog.cancelled = key, self.cancelled
+        return dialog if dialog.reload() and dialog.forward_key else None
 
     def has_leg(self) -> bool:
         """Return True if the dialog was looked up for an in-dialog message."""
@@ -303,16 +307,6 @@ class Dialog(DialogView):
         if self.has_leg():
             self.commit_change(note_received_cseq, (self.sender(), request.cseq), True)
 
-    def on_target_refresh(
-        self, contact: bytes, nat_address: bytes, recipient_contact: bytes, recipient_nat_address: bytes
-    ) -> None:
-        """Store the sender's and the recipient's new Contacts after a 2xx to a re-INVITE or UPDATE (RFC 3261 §12.2).
-
-        An empty Contact, which this node has not seen, leaves that party's remote target unchanged.
-        """
-        if self.has_leg():
-            self.update_or_retry(_refresh_targets, (contact, nat_address), (recipient_contact, recipient_nat_address))
-
     def store_rewritten_uris(self, contact: bytes, from_uri: bytes, to_uri: bytes) -> None:
         """Store the Contact, From and To URIs as this server rewrote them in the forwarded INVITE.
         An empty argument means that the URI was not rewritten.
@@ -385,10 +379,11 @@ class Dialog(DialogView):
         """
         store = self.store
         key = store.profiles.make_table_key(name, value)
+        if len(self.forward_key) > 0 and self.reload():  # another forward may have joined or left it
+            self.update(parallel_forwards.share_profile, self.forward_key, (name, value))
         if is_in_dialog_profile(self.encoded_record, name, value):
             return True
-        is_full = count_profiles(self.encoded_record) >= MAX_PROFILES_PER_DIALOG
-        if is_full or not self._add_profile_member(key, limit):
+        if not self._has_room_for_profile() or not self._add_profile_member(key, limit):
             return False
         if self.commit_change(_add_profile, (self, name, value), False) is not None:
             return True
@@ -397,6 +392,8 @@ class Dialog(DialogView):
 
     def leave_profile(self, name: bytes, value: bytes) -> bool:
         """Remove the dialog from a profile; return False if it was not a member."""
+        if len(self.forward_key) > 0:
+            return bool(self.update(parallel_forwards.release_profile, self.forward_key, (name, value)))
         key = self.store.profiles.make_table_key(name, value)
         if not self.update(_remove_profile, name, value):
             return False
@@ -417,6 +414,15 @@ class Dialog(DialogView):
                     value,
                 )
                 mutable_record = mutable_record if changed is None else changed
+        has_forwards = len(self.forward_key) > 0 or (
+            read_answered_ms(mutable_record) > 0
+            and read_answered_ms(self.encoded_record) == 0
+            and len(read_optional_field_value(self.encoded_record, PARALLEL_FORWARDS_FIELD)) > 0
+        )
+        if has_forwards:
+            payload = immutable_copy(mutable_record)
+            payload = parallel_forwards.prepare_for_storage(self.encoded_record, payload, self.forward_key)
+            mutable_record = mutable_copy(payload)
         if store.rules.replicated and read_state(self.encoded_record) <= STATE_EARLY and store.may_lack_peer_changes():
             mutable_record = with_answer_margin(mutable_record, store)
         if store.clock_step_ms():
@@ -431,6 +437,9 @@ class Dialog(DialogView):
             self.commit_failed = cas_token == WRITE_FAILED_SENTINEL
             return False
         self._previous_state = read_state(self.encoded_record)
+        if has_forwards:
+            self._count_profiles_of_forwards(payload)
+            payload = self._show_forward(payload)
         self.encoded_record, self.cas_token, self.staged_optional_fields = payload, cas_token, None
         if read_state(payload) != self._previous_state:
             self._on_state_changed()
@@ -450,9 +459,33 @@ class Dialog(DialogView):
             if leg < 0:
                 return False
             self.callee_leg_offset = leg
+        if len(self.forward_key) > 0:
+            payload = self._show_forward(payload)
         self.encoded_record, self.cas_token = payload, cas_token
         self.reload_count += 1
         return True
+
+    def _show_forward(self, stored: bytes) -> bytes:
+        """Return a stored record as this handle shows it. Once the call is answered, that is as it is."""
+        shown = parallel_forwards.show_forward(stored, self.forward_key)
+        if shown is None:
+            self.forward_key = EMPTY_BYTES
+        return shown or stored
+
+    def _count_profiles_of_forwards(self, written: bytes) -> None:
+        """Stop counting the profiles that a write has dropped. Count those of a forward that has answered late."""
+        if self._previous_state == STATE_DELETED:
+            return
+        old_keys, new_keys = list_profile_keys(self.encoded_record), list_profile_keys(written)
+        for key in set(old_keys).difference(new_keys):
+            self._remove_profile_member(key)
+        if read_answered_ms(written):
+            for key in set(new_keys).difference(old_keys):
+                self._add_profile_member(key, 0)
+
+    def _has_room_for_profile(self) -> bool:
+        limit = MAX_PROFILES_WITH_FORWARDS if len(self.forward_key) > 0 else MAX_PROFILES_PER_DIALOG
+        return count_profiles(self.encoded_record) < limit
 
     def _may_have_missed_2xx(self) -> bool:
         """Return True if no 2xx is recorded for this leg, but a peer node may have seen one."""
@@ -559,6 +592,7 @@ def make_dialog(store: DialogStore, key: bytes, encoded_dialog: bytes, cas_token
     dialog.commit_failed = dialog.keeps_owner = dialog.is_writable = False
     dialog.reload_count = dialog._previous_state = 0
     dialog.staged_optional_fields = None
+    dialog.forward_key = EMPTY_BYTES
     return dialog
 
 
@@ -635,16 +669,6 @@ def _apply_end(dialog: Dialog, event: int, reason: int, code: int, sends_byes: b
     return draft
 
 
-def _refresh_targets(dialog: Dialog, *targets: tuple[bytes, bytes]) -> bool:
-    before = dialog.encoded_record
-    for party, target in zip((dialog.sender(), dialog.recipient()), targets, strict=True):
-        if target[0]:
-            party.contact, party.nat_address = target
-        if party.is_caller == dialog.from_caller and dialog.encoded_record != before:
-            put_address_time_ms(party, dialog.store.wall_ms)
-    return dialog.encoded_record != before
-
-
 def _apply_rewritten_uris(dialog: Dialog, contact: bytes, from_uri: bytes, to_uri: bytes) -> bytearray | None:
     record = copy_with_rewritten_uris(dialog.encoded_record, contact, from_uri, to_uri)
     return None if record is dialog.encoded_record else mutable_copy(record)
@@ -664,7 +688,7 @@ def _apply_optional_field(dialog: Dialog, name: bytes, value: bytes) -> bytearra
 
 def _add_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
     record = dialog.encoded_record
-    if read_state(record) == STATE_DELETED or count_profiles(record) >= MAX_PROFILES_PER_DIALOG:
+    if read_state(record) == STATE_DELETED or not dialog._has_room_for_profile():
         return None
     return None if is_in_dialog_profile(record, name, value) else copy_dialog_with_profile_added(record, name, value)
 
@@ -677,8 +701,5 @@ def _with_clock_step(dialog: Dialog, draft: bytearray, step_field: bytes) -> byt
     return mutable_copy(copy_with_optional_field(payload, step_field, encode_clock_step(dialog.store.clock_step_ms())))
 
 
-def _remove_profile(dialog: Dialog, name: bytes, value: bytes) -> bytearray | None:
-    kept = [profile for profile in dialog.profiles() if profile != (name, value)]
-    draft = bytearray(replace_dialog_field(dialog.encoded_record, PROFILES_INDEX, encode_pairs(kept)))
-    write_profile_count(draft, len(kept))
-    return None if draft == dialog.encoded_record else draft
+def _remove_profile(dialog: Dialog, name: bytes, value: bytes) -> bool:
+    return dialog.put_profiles([profile for profile in dialog.profiles() if profile != (name, value)])

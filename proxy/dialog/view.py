@@ -197,6 +197,7 @@ class DialogView:
     mangled_from_uri = _Text(layout.REWRITTEN_FROM_URI_INDEX)
     mangled_to_uri = _Text(layout.REWRITTEN_TO_URI_INDEX)
     sharing_tag = _Text(layout.SHARING_TAG_INDEX)
+    encoded_variables = _Text(VARIABLES_INDEX)
     source = _Text(layout.SOURCE_ADDRESS_INDEX)
     caller_account = _Optional(optional_fields.CALLER_ACCOUNT_FIELD)
     forwarded_by = _Optional(optional_fields.FORWARDED_BY_FIELD)
@@ -344,6 +345,13 @@ class DialogView:
     def profiles(self) -> list[tuple[bytes, bytes]]:
         """Return the (name, value) pairs of the profiles that the call belongs to."""
         return decode_pairs(read_dialog_string(self.encoded_record, layout.PROFILES_INDEX))
+
+    def put_profiles(self, profiles: list[tuple[bytes, bytes]]) -> bool:
+        """Assign the list of the call's profiles, but not their counts. Return False if it was the same."""
+        before = self.encoded_record
+        self.replace_record(replace_dialog_field(before, layout.PROFILES_INDEX, encode_pairs(profiles)))
+        _write_number(self, layout.PROFILE_COUNT_OFFSET, 1, len(profiles))
+        return self.encoded_record != before
 
     @property
     def caller(self) -> Party:

@@ -95,6 +95,8 @@ MAX_DIALOG_VARIABLES_BYTES: Final = 4_096
 # plus 3 bytes per variable
 MAX_ENCODED_DIALOG_VARIABLES_BYTES: Final = MAX_DIALOG_VARIABLES_BYTES + 255 * 3
 MAX_PROFILES_PER_DIALOG: Final = 8
+MAX_FORWARDS_PER_CALL: Final = 20  # of either kind, serial and parallel; each has an entry in the dialog record
+MAX_PROFILES_WITH_FORWARDS: Final = 64  # while parallel forwards ring, each with profiles of its own
 MAX_DIALOG_PROFILE_NAME_BYTES: Final = 31
 MAX_DIALOG_PROFILE_VALUE_BYTES: Final = 96
 MAX_DIALOG_PROFILE_KEY_BYTES: Final = 128  # name and value together

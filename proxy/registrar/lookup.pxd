@@ -40,7 +40,7 @@ cdef class Target:
     cdef readonly unsigned short origin
     cdef readonly double response_timeout_s
     cdef readonly Target fallback_outbound_flow, remote_binding
-    cdef public object push_notification_data
+    cdef public object push_notification_data, forward
     cdef readonly bytes aor, source_hosts_of_register
     cdef public int uri_source_flags
     cdef readonly bint is_fixed_contact

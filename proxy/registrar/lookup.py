@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import cython
 
 from proxy.registrar.binding import LocationErrorCounts
@@ -64,6 +66,7 @@ class Target:
         version: The binding's version, which tells which outbound flow is the newest.
         response_timeout_s: Response timeout in seconds; 0 uses the default.
         push_notification_data: The phone's push notification data, or None.
+        forward: The forward for which it stands (fork_group.py), or None.
     """
 
     uri: bytes
@@ -84,6 +87,7 @@ class Target:
     headers: bytes
     removed_headers: tuple[bytes, ...] | None
     push_notification_data: PushRecipient | None
+    forward: Any
     aor: bytes  # the binding's AoR; empty for any other target
     # the hosts that its REGISTER passed; empty if the target leads back to the source
     source_hosts_of_register: bytes
@@ -181,7 +185,7 @@ def _target_from_binding(payload: bytes, offset: int, methods: int) -> Target:
     target.instance_id = b""
     target.version = 0
     target.fallback_outbound_flow = target.remote_binding = None
-    target.push_notification_data = target.removed_headers = None
+    target.push_notification_data = target.removed_headers = target.forward = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.is_fixed_contact = False
     target.source_hosts_of_register = read_source_hosts_of_binding(payload, offset)
@@ -252,7 +256,14 @@ def target_for(uri: bytes, next_hop: bytes = b"", socket: bytes = b"") -> Target
     target.response_timeout_s = 0.0
     target.instance_id = b""
     target.fallback_outbound_flow = target.remote_binding = None
-    target.push_notification_data = target.removed_headers = None
+    target.push_notification_data = target.removed_headers = target.forward = None
+    return target
+
+
+def target_for_forward(uri: bytes, aor: bytes, forward: Any) -> Target:
+    """Return a target that stands for a user's forward. Permissions and privacy treat it as a phone of that user."""
+    target = target_for(uri, b"", b"")
+    target.aor, target.methods, target.forward = aor, ALL_METHODS_MASK, forward
     return target
 
 

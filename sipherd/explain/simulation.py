@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from proxy.core.branch import Branch
+from proxy.core.request import ServerRequest
 from proxy.dialog.billing.call_detail import format_forwards
 from proxy.dialog.billing.default_cause import default_cause
 from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD
@@ -25,6 +26,7 @@ from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_response
 from sipherd.explain.calls import Call, describe_address
 from sipherd.explain.sandbox import Sandbox
+from sipherd.explain.selections import Selection
 from sipherd.testing.policy_kit import credentials, is_digest_challenge
 
 _MAX_STEPS: Final = 2_000
@@ -157,11 +159,12 @@ class _Simulation:
         failures = []
         for data, address, listener, transaction in outbox:
             if data.startswith(b"INVITE ") and transaction and isinstance(transaction.transaction_user, Branch):
-                invite, target = parse(data), transaction.transaction_user.target
+                invite, branch = parse(data), transaction.transaction_user
+                target, request = branch.target, getattr(branch.fork, "owner", None)  # a parallel forward has its own
                 if target not in self._targets:  # else it is a further address of the same host name
                     self._targets.append(target)
-                    attempt = self._describe_attempt(invite, target, address)
-                    attempts.append(attempt._replace(forwarded_by=self._find_forwarding_user()))
+                    attempt = self._describe_attempt(request, invite, target, address)
+                    attempts.append(attempt._replace(forwarded_by=_find_forwarding_user(request)))
                 status = (480, b"Temporarily Unavailable") if target.aor else (503, b"Service Unavailable")
                 failures.append((build_response(invite, *status, b"callee"), address, listener))
             elif data.startswith(b"SIP/2.0 ") and not data.startswith(b"SIP/2.0 1"):
@@ -170,20 +173,13 @@ class _Simulation:
         for failure in failures:
             sandbox.loop.proxy_core.receive(*failure)
 
-    def _find_forwarding_user(self) -> str:
-        request = self._sandbox.request
-        user = None if request is None else request.forwarded_by
-        return "" if user is None else user.aor.decode(errors="replace")
-
-    def _list_gateway_branches(self) -> list[tuple[Target, bytes]]:
-        request = self._sandbox.request
-        return [] if request is None else request.forwarding.gateways_tried or []
-
-    def _describe_attempt(self, invite: Message, target: Target, destination: Address) -> Attempt:
+    def _describe_attempt(
+        self, request: ServerRequest | None, invite: Message, target: Target, destination: Address
+    ) -> Attempt:
         step, address, gateways = self._step + 1, describe_address(destination), self._sandbox.gateway_sets
-        for gateway_target, name in self._list_gateway_branches() if gateways.selections else ():
+        for gateway_target, name in _list_gateway_branches(request) if gateways.selections else ():
             if gateway_target is target:
-                selection = gateways.selections[-1]
+                selection = _find_selection(gateways.selections, name.decode())
                 origin, balanced = gateways.describe_origin(selection.members), selection.find_balanced(name.decode())
                 return Attempt(step, "gateway", name.decode(), address, invite, origin, tuple(balanced))
         if target.aor:
@@ -223,6 +219,21 @@ class _Simulation:
                 outcome.cause = "" if cause is None else cause.text
         if self._traced_files:
             invited = {attempt.name for attempt in outcome.attempts}
-            started = {name for _, name in self._list_gateway_branches()}
+            started = {name for _, name in _list_gateway_branches(request)}
             outcome.skipped = dict(sandbox.gateway_sets.find_skipped(sandbox.worker_context, invited, started))
         return outcome
+
+
+def _find_forwarding_user(request: ServerRequest | None) -> str:
+    user = None if request is None else request.forwarded_by
+    return "" if user is None else user.aor.decode(errors="replace")
+
+
+def _list_gateway_branches(request: ServerRequest | None) -> list[tuple[Target, bytes]]:
+    return [] if request is None else request.forwarding.gateways_tried or []
+
+
+def _find_selection(selections: list[Selection], gateway: str) -> Selection:
+    """Return the latest `relay_to` whose set has a gateway. Those of parallel forwards run at the same time."""
+    fitting = [each for each in selections if any(member.name == gateway for member in each.members.members)]
+    return (fitting or selections)[-1]

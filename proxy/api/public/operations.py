@@ -169,7 +169,8 @@ def anchor_unless_redirected(
 ) -> bool:
     """Route the call's media through a media relay. Return False if the call stays without one."""
     # If a call is forwarded after a relay, that relay has decided this.
-    if request.forwarded_by is not None and request.aors_tried_in_redirects is not None and request.fork is not None:
+    is_after_relay = request.fork is not None or request.parallel_forward is not None
+    if request.forwarded_by is not None and request.aors_tried_in_redirects is not None and is_after_relay:
         dialog = request._dialog()
         return dialog is not None and dialog.flags & FLAG_USES_MEDIA_RELAY > 0
     return anchor_request_media(request, caller, callee, networks, record, relay_set, codecs)

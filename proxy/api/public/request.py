@@ -63,6 +63,7 @@ from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.recording.operations import RecordingOptions, find_default_max_gap, record_to
 from proxy.features.redirect.call_forwarding import start_forward
+from proxy.features.redirect.parallel_forward import is_relay_running, leads_to_voicemail, make_forward_target
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.registrar.lookup import Target as InternalTarget
@@ -437,6 +438,8 @@ class Request(RequestEditor):
             core_targets = _set_next_hop_and_socket(request, core_targets, next_hop, socket)
         elif core_targets is None and not request.in_dialog and BranchHook in request.worker.features:
             core_targets = _set_next_hop_and_socket(request, None, None, None)
+        if request.parallel_forward is not None and leads_to_voicemail(request, core_targets):
+            core_targets = []
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return to_public_relay_result(request, _result_for_empty_targets(request))
@@ -490,6 +493,8 @@ class Request(RequestEditor):
         destination = _unwrap_gateways(gateways)
         if authenticate and not may_relay(self._request, None, destination):
             return _make_denied_result(self._request)
+        if self._request.parallel_forward is not None and leads_to_voicemail(self._request, destination):
+            return to_public_relay_result(self._request, _result_for_empty_targets(self._request))
         protect_caller_id(self._request, None, destination)
         return relay_to_gateways(
             self._request,
@@ -526,6 +531,7 @@ class Request(RequestEditor):
         The request gets a Diversion header and enters its handler again, as a call that this user places. There,
         `authorize` and `transferred_by` return the user, so that the user's barring and limits apply. If the
         forwarded call fails, the request gets its Request-URI, headers, payer, maximum duration and profiles back.
+        If a relay is still running, the forward is added to it as a `forward_target`, and the result is that of both.
 
         Args:
             number: The number or user name, as `by` would dial it.
@@ -540,21 +546,46 @@ class Request(RequestEditor):
 
         Raises:
             ValueError: The request is not an initial INVITE, the number is empty, or the reason is invalid.
-            RuntimeError: Another relay is still running.
 
         Example:
             callee = await request.find_user(request.uri.user)
             if callee and not (await request.forward("+4915112345678", by=callee)).ok:
                 await request.relay_to("voicemail")
         """
-        if not isinstance(by, User):
-            raise TypeError("`by` must be a user from find_user() or authorize()")
+        user = _encode_forwarding_user(by)
+        if is_relay_running(self._request):
+            return self.relay(self.forward_target(number, by=by, reason=reason, max_forwards=max_forwards))
         # The user pays, but the caller must not pose as another user. An earlier relay has already decided that.
         if self._request.fork is None and not may_relay(self._request, [], None):
             return _make_denied_result(self._request)
-        user = encode_text(by.aor)
         awaitable = start_forward(self._request, encode_text(number), user, encode_text(reason), max_forwards)
         return MappedAwaitable(MissingAwaitDetector("forward", awaitable), self._to_public_relay_result)
+
+    def forward_target(self, number: str, *, by: User, reason: str = "follow-me", max_forwards: int = 5) -> Target:
+        """Return a target for `relay` that forwards the call while the other targets ring, for example to a mobile.
+
+        It works like `forward`, but on a copy of the request. The user pays only if this target answers. Its headers,
+        variables, profiles and maximum duration do not apply to the other targets. Of its attributes, only `q` is used.
+
+        Args:
+            number: The number or user name, as `by` would dial it.
+            by: The forwarding user, from `find_user` or `authorize`.
+            reason: The reason for Diversion and the CDR (RFC 5806).
+            max_forwards: The maximum number of forwards in a row, including those in other networks.
+
+        Returns:
+            The target. If it fails or is refused, the others keep ringing, and the relay's result is theirs.
+
+        Raises:
+            ValueError: The request is not an initial INVITE, the number is empty, or the reason is invalid.
+
+        Example:
+            callee = await request.find_user(request.uri.user)
+            mobile = request.forward_target("+4915112345678", by=callee)
+            result = await request.relay([*request.lookup(), mobile], timeout=25)
+        """
+        arguments = encode_text(number), _encode_forwarding_user(by), encode_text(reason), max_forwards
+        return to_public_target(make_forward_target(self._request, *arguments))
 
     def follow_redirect(self, result: RelayResult, *, max_redirects: int = 5) -> Awaitable[RelayResult]:
         """Follow a registered phone's 3xx response (call forwarding).
@@ -791,7 +822,9 @@ class Request(RequestEditor):
             if request.is_transfer:
                 request.park("701")
         """
-        return park(self._request, as_bytes(slot), timeout, encode_text(recall_to or ""), as_bytes(music))
+        return park(
+            _unless_parallel(self._request), as_bytes(slot), timeout, encode_text(recall_to or ""), as_bytes(music)
+        )
 
     def unpark(self, slot: str, *, other_domains: bool = False) -> Awaitable[bool]:
         """Connect this INVITE to the call that is parked in a slot.
@@ -807,7 +840,7 @@ class Request(RequestEditor):
             if not await request.unpark("701"):
                 request.reply(404)
         """
-        awaitable = retrieve_parked_call(self._request, encode_text(slot), other_domains)
+        awaitable = retrieve_parked_call(_unless_parallel(self._request), encode_text(slot), other_domains)
         return MissingAwaitDetector("unpark", awaitable)
 
     def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
@@ -824,7 +857,7 @@ class Request(RequestEditor):
             if not await request.pick_up(request.uri.user.removeprefix("**")):
                 request.reply(404)
         """
-        return MissingAwaitDetector("pick_up", pick_up(self._request, as_bytes(user), other_domains))
+        return MissingAwaitDetector("pick_up", pick_up(_unless_parallel(self._request), as_bytes(user), other_domains))
 
     def redirect_on_hang_up(self, uri: str | Uri) -> None:
         """Connect the caller to `uri` when the callee hangs up. Call this before `relay`.
@@ -921,6 +954,19 @@ def _unwrap_gateways(gateways: Any) -> Any:
     if isinstance(gateways, Gateway):
         return to_internal_gateway_list(gateways)
     return ensure_str(gateways) if isinstance(gateways, bytes) else gateways
+
+
+def _encode_forwarding_user(user: object) -> bytes:
+    if not isinstance(user, User):
+        raise TypeError("`by` must be a user from find_user() or authorize()")
+    return encode_text(user.aor)
+
+
+def _unless_parallel(request: ProxyRequest) -> ProxyRequest:
+    """Return a request that this server is about to answer itself. Raise RuntimeError for a parallel forward."""
+    if request.parallel_forward is not None:
+        raise RuntimeError("a forward_target() cannot be parked, retrieve a parked call or pick one up")
+    return request
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:

@@ -252,6 +252,14 @@ class RequestFields(Server):
         worker, user = self._request.worker, self._request.forwarded_by
         return None if user is None else get_known_user(worker, user)
 
+    @property
+    def is_parallel_forward(self) -> bool:
+        """True while the handler routes a `forward_target`, which rings beside other branches.
+
+        Whatever answers at once, such as an IVR, would take the call from those.
+        """
+        return self._request.parallel_forward is not None
+
     # -- the destination --------------------------------------------------------------------------
 
     @property

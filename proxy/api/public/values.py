@@ -693,6 +693,7 @@ def copy_target(target: InternalTarget) -> InternalTarget:
     copy.headers = target.headers
     copy.removed_headers = target.removed_headers
     copy.push_notification_data = target.push_notification_data
+    copy.forward = target.forward
     copy.aor = target.aor
     copy.remote_binding = target.remote_binding
     copy.source_hosts_of_register = target.source_hosts_of_register

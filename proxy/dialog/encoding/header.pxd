@@ -48,7 +48,6 @@ cpdef void clear_flags(unsigned char *draft, unsigned int flags) noexcept
 cpdef void write_version(unsigned char *draft, unsigned int owner_node, unsigned long long version) noexcept
 cpdef void write_end_code(unsigned char *draft, unsigned int status) noexcept
 cpdef void write_next_check_s(unsigned char *draft, unsigned int due_at) noexcept
-cpdef void write_profile_count(unsigned char *draft, int count) noexcept
 cpdef void write_own_cseq(unsigned char *draft, Py_ssize_t leg, bint is_to_caller, unsigned int cseq) noexcept
 
 @cython.locals(step=bytes, step_ms=Py_ssize_t)

@@ -221,11 +221,6 @@ def write_next_check_s(draft: bytearray, due_at: int) -> None:
     put_u32(draft, NEXT_TIMER_CHECK_AT_S_OFFSET, due_at)
 
 
-def write_profile_count(draft: bytearray, count: int) -> None:
-    """Store the number of profiles that the call has joined."""
-    draft[PROFILE_COUNT_OFFSET] = count
-
-
 def write_own_cseq(draft: bytearray, leg: int, is_to_caller: bool, cseq: int) -> None:
     """Store the CSeq of this server's last request to a party of a leg."""
     put_u32(draft, leg + (LEG_OWN_CSEQ_TO_CALLER_OFFSET if is_to_caller else LEG_OWN_CSEQ_TO_CALLEE_OFFSET), cseq)

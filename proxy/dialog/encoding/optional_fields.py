@@ -73,6 +73,8 @@ FORWARDS_FIELD: Final = _declare(b"forwards", BYTES, MergeRule.WITH_FORWARD)
 FORWARDED_BY_FIELD: Final = _declare(b"forwarded_by", BYTES, MergeRule.WITH_FORWARD)
 # an entry per forward: the maximum duration in 4 bytes, and then the profiles
 STATE_BEFORE_FORWARD_FIELD: Final = _declare(b"before_forward", BYTES, MergeRule.WINNER)
+# until the answer, the terms of each forward that rings beside other branches (parallel_forwards.py)
+PARALLEL_FORWARDS_FIELD: Final = _declare(b"parallel", BYTES, MergeRule.WINNER)
 TRANSFERRED_BY_FIELD: Final = _declare(b"transferred_by", BYTES, MergeRule.WINNER)  # user@domain of the transferor
 # the names of the gateways that were tried
 GATEWAYS_TRIED_FIELD: Final = _declare(b"gateways", BYTES, MergeRule.WITH_2XX)

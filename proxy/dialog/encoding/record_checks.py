@@ -49,7 +49,7 @@ from proxy.limits.bounds import (
     MAX_DIALOG_URI_BYTES,
     MAX_ENCODED_DIALOG_VARIABLES_BYTES,
     MAX_FROM_TO_TAG_BYTES,
-    MAX_PROFILES_PER_DIALOG,
+    MAX_PROFILES_WITH_FORWARDS,
     MAX_SHARING_TAG_BYTES,
 )
 
@@ -63,7 +63,7 @@ _MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 
 _MAX_HOST_PORT_BYTES = 96  # an IPv6 address with port, transport and flow
 NAME_VALUE_LENGTH_PREFIX_BYTES = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = MAX_ENCODED_DIALOG_VARIABLES_BYTES
-_MAX_PROFILES_BYTES = MAX_PROFILES_PER_DIALOG * (
+_MAX_PROFILES_BYTES = MAX_PROFILES_WITH_FORWARDS * (
     NAME_VALUE_LENGTH_PREFIX_BYTES + MAX_DIALOG_PROFILE_NAME_BYTES + MAX_DIALOG_PROFILE_VALUE_BYTES
 )
 # Maximum length of each string, in layout order.
@@ -156,7 +156,7 @@ def is_valid_dialog_record(record: bytes) -> bool:
             ):
                 return False
         elif field == PROFILES_INDEX:
-            if p[PROFILE_COUNT_OFFSET] > MAX_PROFILES_PER_DIALOG or p[
+            if p[PROFILE_COUNT_OFFSET] > MAX_PROFILES_WITH_FORWARDS or p[
                 PROFILE_COUNT_OFFSET
             ] != validate_and_count_name_value_pairs(
                 record, start, end, MAX_DIALOG_PROFILE_NAME_BYTES, MAX_DIALOG_PROFILE_VALUE_BYTES

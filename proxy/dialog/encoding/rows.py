@@ -309,7 +309,7 @@ def _read_profiles(record: DialogRecord, _leg: LegRecord, value: Any) -> None:
         (name, item)
         for name, item in dict.fromkeys(pairs)
         if len(name) <= bounds.MAX_DIALOG_PROFILE_NAME_BYTES and len(item) <= bounds.MAX_DIALOG_PROFILE_VALUE_BYTES
-    ][: bounds.MAX_PROFILES_PER_DIALOG]
+    ][: bounds.MAX_PROFILES_WITH_FORWARDS]
 
 
 def _read_flags(record: DialogRecord, _leg: LegRecord, value: Any) -> None:

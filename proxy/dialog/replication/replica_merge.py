@@ -92,6 +92,7 @@ from proxy.dialog.encoding.record import (
 )
 from proxy.dialog.encoding.record_checks import is_valid_dialog_key, is_valid_dialog_record
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
+from proxy.dialog.feature_state.parallel_forwards import with_answering_forward
 from proxy.dialog.replication.call_identity import CallTimes, is_same_call
 from proxy.dialog.replication.outcome_certainty import (
     compare_dialog_copies_by_reliability,
@@ -308,7 +309,7 @@ def _mark_second_media_session(winner: bytes, loser: bytes) -> bytes:
 def _merge_optional_fields(winner: bytes, loser: bytes) -> bytes:
     """Return `winner` with the loser's optional fields whose merge rules do not depend on a leg."""
     if read_answered_ms(winner) and read_optional_field_value(loser, FORWARDS_FIELD):
-        winner = with_missed_forward(winner, loser)
+        winner = with_answering_forward(with_missed_forward(winner, loser), loser)
     if count_legs(loser):
         winner = _merge_highest_fields(winner, loser)
     if count_legs(winner) and has_flag(winner, FLAG_USES_MEDIA_RELAY):

@@ -387,8 +387,8 @@ def lacks_number_of_gateway(record: bytes) -> bool:
 
 
 def count_forwards(record: bytes) -> int:
-    """Return how often the policy has forwarded a call, or has tried to."""
-    return len(decode_pairs(read_optional_field_value(record, FORWARDS_FIELD)))
+    """Return how often the policy has forwarded a call, or has tried to. Parallel forwards do not count."""
+    return sum(key.isdigit() for key, _ in decode_pairs(read_optional_field_value(record, FORWARDS_FIELD)))
 
 
 def with_missed_forward(winner: bytes, loser: bytes) -> bytes:

@@ -45,7 +45,7 @@ def _answer_branch(
     worker, uas, forwarding = bridged_calls.worker, bridged_calls.uas_for_call_parking, fork.forwarding
     dialog, address, layer = forwarding.dialog, worker.server_identity.listeners[0], worker.transaction_layer
     branch.callback_instead_of_resending = None
-    if dialog is None or any(200 <= response.status < 300 for _, response in fork.queued_responses):
+    if dialog is None or any(each.has_queued_answer() for each in ([fork] if fork.group is None else fork.group.forks)):
         fork.close_branch(branch, 487, None, now)  # a callee or another pickup was faster
         return
     uas.become_callee(dialog, ParkingState(expires_at=worker.wall + _UNRETRIEVED_CALL_TIMEOUT_S))

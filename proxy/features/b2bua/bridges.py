@@ -34,6 +34,7 @@ from proxy.dialog.feature_state.topology_hiding import read_hiding_state, topolo
 from proxy.dialog.legs.cseq_shift import cseq_before_forwarding, is_unrecorded_request, note_unrecorded_request
 from proxy.dialog.legs.local_requests import build_from_and_to_headers
 from proxy.dialog.legs.pending_byes import mark_call_abandoned
+from proxy.dialog.legs.reachability import refresh_targets
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.timer_negotiation import (
     encode_agreed_timer,
@@ -333,7 +334,7 @@ class BridgeManager(BridgedCalls, CallObserver):
         partner = self.find_dialog_bridged_to(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
-            partner.on_target_refresh(contact, nat_address, b"", b"")
+            refresh_targets(partner, (contact, nat_address))
 
     def on_session_updated(self, dialog: Dialog, request: Message, response: Message) -> None:
         """Note what a relayed request and its 2xx have changed: the refresher, and the SDP of bridged parties."""

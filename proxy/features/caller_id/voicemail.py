@@ -38,6 +38,7 @@ def _has_diversion_to(request: ProxyRequest, mailbox: bytes) -> bool:
 def _find_reason(request: ProxyRequest) -> bytes:
     """Return why the called user's phones have not answered."""
     branches = [] if request.fork is None else request.fork.branches[request.branch_count_before_last_relay :]
+    branches = [branch for branch in branches if branch.target.forward is None] or branches  # the mobile counts last
     if request.rejected_by == REJECTED_NO_REGISTERED_PHONE and not branches:
         return b"unavailable"
     if any(branch.status in (486, 600, 603) for branch in branches):

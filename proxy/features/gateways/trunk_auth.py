@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.core.branch import Branch, replace_response_with_503
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import increase_cseq
+from proxy.core.cseq import first_cseq_offset, increase_cseq
 from proxy.core.fork import Fork, ForkResultHandler
 from proxy.core.forwarding import ForwardingState
 from proxy.core.policy_errors import should_log_nth_error
@@ -75,7 +75,7 @@ class TrunkAuthentication:
     def restore_original_cseq(self) -> None:
         """Restore the request's original CSeq, so that it can be sent to another gateway."""
         if self.forwarding.original_cseq:
-            increase_cseq(self.forwarding, 0)
+            increase_cseq(self.forwarding, first_cseq_offset(self.forwarding))
 
     def _choose_cseq_for_retry(self) -> int:
         """Return the CSeq with which to resend the request with credentials (RFC 3261 §22.2).
@@ -90,7 +90,8 @@ class TrunkAuthentication:
         is_last = message.to_tag and message.method == "BYE"
         is_standalone = not message.to_tag and message.method not in DIALOG_FORMING_METHODS
         has_dialog = dialog is not None
-        return message.cseq + self.digest_client.challenge_count * bool(is_last or is_standalone or has_dialog)
+        challenges = self.digest_client.challenge_count if is_last or is_standalone or has_dialog else 0
+        return message.cseq + first_cseq_offset(forwarding) + challenges
 
 
 class _InDialogAuthRetry(ForkResultHandler):

@@ -30,7 +30,7 @@ cdef class SdpRewritingFork(Fork):
     cdef bytes _offer_key(self, Branch branch)
     @cython.locals(now=double, branch=Branch)
     cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)
-    cdef _refresh_dialog(self, bint is_sdp_rewritten)
+    cdef _refresh_dialog(self, bint has_changed)
     cpdef discard_failure_responses(self)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     @cython.locals(branch=Branch, message=Message)

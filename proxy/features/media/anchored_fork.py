@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from proxy.core.branch import Branch
 from proxy.core.branch_states import RESOLVING_DNS
-from proxy.core.cseq import increase_cseq
+from proxy.core.cseq import first_cseq_offset, increase_cseq
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import Dialog
@@ -80,10 +80,16 @@ class SdpRewritingFork(Fork):
         branches = self.branches_awaiting_offer.setdefault(offer_key, [])
         branches.append(branch)
         if len(branches) == 1:
+            self._refresh_dialog(self.group is not None)  # another fork may have chosen the relay
             self.own_cseq_before_relay = self._read_own_cseq()
             receiver = self.legs.route_message(self.original_request, _phone_address(branch))
             receiver.via_branch, receiver.rejected_offer_count = offer_key, self._count_rejected_offers(branch)
             produce_sdp(self.worker, receiver, self.original_request, partial(self._on_offer_rewritten, offer_key))
+
+    def offered_request(self) -> Message:
+        """Return the request with the policy's changes to its SDP, but without those of the media relay."""
+        message = self.forwarding.message
+        return self.original_request if message in self.rewritten_offers.values() else message
 
     def _read_own_cseq(self) -> int:
         """Return the CSeq of this server's last request to the receiver of a re-INVITE or UPDATE; otherwise 0."""
@@ -135,9 +141,9 @@ class SdpRewritingFork(Fork):
             else:
                 self.send_branch(branch, now)
 
-    def _refresh_dialog(self, is_sdp_rewritten: bool) -> None:
+    def _refresh_dialog(self, has_changed: bool) -> None:
         """Read the record of a new call after its SDP was stored. The next write would otherwise be done twice."""
-        if is_sdp_rewritten and not self.is_in_dialog and not self.final_status:
+        if has_changed and not self.is_in_dialog and not self.final_status:
             self.legs.dialog.reload()
 
     def discard_failure_responses(self) -> None:
@@ -162,6 +168,10 @@ class SdpRewritingFork(Fork):
         if len(self.queued_responses) == 1:
             self._process_queued_responses()
 
+    def has_queued_answer(self) -> bool:
+        """Return True while a 2xx waits for the media relay."""
+        return any(200 <= response.status < 300 for _, response in self.queued_responses)
+
     def _process_queued_responses(self) -> None:
         """Process queued responses in order, until one has to wait for the media relay."""
         while self.queued_responses:
@@ -171,6 +181,7 @@ class SdpRewritingFork(Fork):
             if first_status <= message.status < 300 and (
                 message.status >= 200 or message.body_end > message.body_start
             ):
+                self._refresh_dialog(self.group is not None)
                 receiver = self.legs.route_message(message, self.server_transaction.address)
                 produce_sdp(self.worker, receiver, message, self._on_response_rewritten)
                 return
@@ -209,7 +220,7 @@ class SdpRewritingFork(Fork):
 
     def _send_next_offer(self, branch: Branch, rejection: Message, now: float) -> None:
         """Replace a branch by one with the next media profile, and a higher CSeq (RFC 3261 §8.1.3.5)."""
-        increase_cseq(self.forwarding, self._count_rejected_offers(branch) + 1)
+        increase_cseq(self.forwarding, first_cseq_offset(self.forwarding) + self._count_rejected_offers(branch) + 1)
         branch.failure_status = rejection.status
         self.start_branch(branch.target, branch.max_breadth, now)
         self.close_branch(branch, rejection.status, rejection, now)

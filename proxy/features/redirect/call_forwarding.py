@@ -18,12 +18,12 @@ from proxy.features.auth.emergency_calls import is_emergency_number_for
 from proxy.features.caller_id.evidence import account_uri, user_uri
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.profiles import track_call
-from proxy.features.media.anchored_fork import SdpRewritingFork
 from proxy.features.redirect.diversion import REASON_PATTERN, count_forwards, diversion_value, read_redirect_reason
 from proxy.features.redirect.forward_record import Forward, ForwardRecord
 from proxy.features.redirect.loops import admit_forward
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.limits import causes
+from proxy.limits.bounds import MAX_FORWARDS_PER_CALL
 from proxy.registrar.domains import Domains
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from proxy.features.gateways.failover import GatewayResult
 
 DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
-_MAX_ATTEMPTS_PER_CALL: Final = 20  # each has an entry in the dialog record
 _VISUAL_SEPARATOR_PATTERN: Final = re.compile(rb"[-.() /]")  # RFC 3966 §3, and those that people type
 
 
@@ -44,15 +43,36 @@ def start_forward(
     request: ProxyRequest, number: bytes, user: bytes, reason: bytes, max_forwards: int
 ) -> Coroutine[Any, Any, RelayFuture | GatewayResult]:
     """Check the arguments of `request.forward()`, and return its coroutine. `user` is written as user@domain."""
+    forward = make_forward(request, number, user, reason)
+    _note_called_aor(request)
+    return _forward(request, forward, max_forwards)
+
+
+def make_forward(request: ProxyRequest, number: bytes, user: bytes, reason: bytes) -> Forward:
+    """Return the forward of `user` to `number`. Raise ValueError if an argument or the request is unsuitable."""
     if request.method != "INVITE" or request.in_dialog:
         raise ValueError("only an initial INVITE can be forwarded")
     if not number or not REASON_PATTERN.fullmatch(reason):
         raise ValueError('forward() needs a number, and a reason of lower-case letters such as "user-busy"')
-    if request.fork is not None and request.fork.open_branch_count:
-        raise RuntimeError("forward() cannot run beside another relay, because a call has one payer at a time")
-    target = parse_uri(user_uri(number, user.rpartition(b"@")[2]))
-    _note_called_aor(request)
-    return _forward(request, Forward(user, target, reason, account_uri(user)), max_forwards)
+    return Forward(user, parse_uri(user_uri(number, user.rpartition(b"@")[2])), reason, account_uri(user))
+
+
+async def route_in_parallel(forward: Forward, max_forwards: int, request: ProxyRequest) -> None:
+    """Route the copy of a request that a parallel forward has. Nothing needs to be undone if that fails."""
+    parallel_forward = request.parallel_forward
+    status = await _find_refusal(request, forward, _note_called_aor(request), max_forwards)
+    if not status:
+        _address_to_target(request, forward)
+        status = (await follow_redirect(request, await _run_policy(request), max_forwards)).status
+    parallel_forward.status = status
+
+
+def _address_to_target(request: ProxyRequest, forward: Forward) -> None:
+    """Make a request a call of the forwarding user to the target."""
+    request.forwarded_by = user_for_aor(request.worker, forward.user)
+    request.forwarding.uri_from_3xx_or_refer = forward.target.raw
+    request.forwarding.header_changes().add_first(b"Diversion", diversion_value(forward.diverter, forward.reason))
+    request.set_request_uri(forward.target.raw)
 
 
 async def follow_redirect(
@@ -102,7 +122,7 @@ async def _forward(request: ProxyRequest, forward: Forward, max_forwards: int) -
         track_call(request)  # so that the payer is stored before the first branch is sent
     record = ForwardRecord(request, forward, len(visited))
     outcome: RelayFuture | GatewayResult
-    if len(visited) > _MAX_ATTEMPTS_PER_CALL or record.is_new_in_replay():
+    if len(visited) > MAX_FORWARDS_PER_CALL or record.is_new_in_replay():
         outcome = _outcome_without_forwarding(480)
     elif status := await _find_refusal(request, forward, visited, max_forwards):
         record.refuse(status)
@@ -143,16 +163,13 @@ async def _route_forwarded(
     If the forwarded call fails, the request gets its previous Request-URI, headers, payer and dialog profiles back.
     """
     forwarding, forwarder = request.forwarding, request.forwarded_by
-    uri = forwarding.request_uri
+    uri, referred_uri = forwarding.request_uri, forwarding.uri_from_3xx_or_refer
     changes = forwarding.pending_header_changes
-    message = _message_before_media_relay(request)
+    message = forwarding.message if request.fork is None else request.fork.offered_request()
     # a copy of the current header changes
     changes = None if changes is None else changes.copy_with_headers_removed(())
-    referred_uri, forwarding.uri_from_3xx_or_refer = forwarding.uri_from_3xx_or_refer, forward.target.raw
-    request.forwarded_by = user_for_aor(request.worker, forward.user)
     record.begin()
-    forwarding.header_changes().add_first(b"Diversion", diversion_value(forward.diverter, forward.reason))
-    request.set_request_uri(forward.target.raw)
+    _address_to_target(request, forward)
     was_tracked = request.dialog is not None
     earlier_branches = [] if request.fork is None else [*request.fork.branches]
     try:
@@ -199,16 +216,6 @@ def _expect_late_answers(request: ProxyRequest, earlier_branches: list[Branch]) 
     for branch in fork.branches:
         if branch.is_gateway and branch not in earlier_branches:
             request.worker.features[CallTracker].forks.late_answers.remember_attempt(fork, dialog, branch)
-
-
-def _message_before_media_relay(request: ProxyRequest) -> Message:
-    """Return the request as it was before the media relay rewrote its SDP. Changes that the policy
-    made to the SDP are included.
-    """
-    fork, message = request.fork, request.forwarding.message
-    if isinstance(fork, SdpRewritingFork) and message in fork.rewritten_offers.values():
-        return fork.original_request
-    return message
 
 
 def _next_redirect_uri(

@@ -35,10 +35,10 @@ class ForwardRecord:
 
     def __init__(self, request: ProxyRequest, forward: Forward, position: int) -> None:
         self._request, self._forward = request, forward
-        self._key = b"%d" % position
+        dialog = request.dialog
+        self._key = (dialog.forward_key + b"." if dialog is not None and dialog.forward_key else b"") + b"%d" % position
         self._is_repeated = request.stored_invite_replay is not None
         self._previous_payer = b"" if request.forwarded_by is None else request.forwarded_by.aor
-        dialog = request.dialog
         self._found_payer = b"" if dialog is None else dialog.get_optional_field(FORWARDED_BY_FIELD)
         self._found_profiles = [] if dialog is None else dialog.profiles()
         self._found_lifetime_s = 0 if dialog is None else dialog.lifetime_s
@@ -89,12 +89,16 @@ class ForwardRecord:
         return _restore(dialog, self._previous_payer, lifetime_s)
 
     def _encode_entry(self, status: int) -> bytes:
-        """Return the forward as an element of the CDR field `forwards`. `status` is 0 unless it has failed."""
-        user, target, reason, _ = self._forward
-        number = unescape_user(target.user) if self._request.worker.server_identity.is_ours(target) else b""
-        texts = {"user": user, "target": (number or target.raw)[:_MAX_TARGET_BYTES], "reason": reason}
-        entry = {name: decode_utf8_for_json(text) for name, text in texts.items()}
-        return orjson.dumps({**entry, "code": status} if status else entry)
+        return encode_cdr_entry(self._request, self._forward, status)
+
+
+def encode_cdr_entry(request: ProxyRequest, forward: Forward, status: int) -> bytes:
+    """Return a forward as an element of the CDR field `forwards`. `status` is 0 unless it has failed."""
+    user, target, reason, _ = forward
+    number = unescape_user(target.user) if request.worker.server_identity.is_ours(target) else b""
+    texts = {"user": user, "target": (number or target.raw)[:_MAX_TARGET_BYTES], "reason": reason}
+    entry = {name: decode_utf8_for_json(text) for name, text in texts.items()}
+    return orjson.dumps({**entry, "code": status} if status else entry)
 
 
 def _restore(dialog: Dialog, payer: bytes, lifetime_s: int) -> bool:

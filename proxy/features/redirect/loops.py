@@ -19,8 +19,9 @@ from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY
 from proxy.sip.uri import parse_uri
 
 _MAX_UNANSWERED_PER_CALLER: Final = 5
-# Callers without a number cannot be told apart, so their calls count only until they ring.
-_MAX_SILENT_WITHOUT_NUMBER: Final = 10
+# Callers without a number cannot be told apart, so their calls count only until they ring. That does not hold for a
+# parallel forward, because the user's phones ring in each round.
+_MAX_PENDING_WITHOUT_NUMBER: Final = 10
 
 
 def admit_forward(request: ProxyRequest, user: bytes) -> bool:
@@ -33,9 +34,10 @@ def admit_forward(request: ProxyRequest, user: bytes) -> bool:
     caller = _identify_caller(request)
     label = b"forward " + blake2b(user + b"\0" + caller, digest_size=12).hexdigest().encode()
     if request.stored_invite_replay is None:  # a resumed call has been admitted before
-        states = (DialogState.UNCONFIRMED, DialogState.EARLY) if caller else (DialogState.UNCONFIRMED,)
+        counts_ringing = caller or request.parallel_forward is not None
+        states = (DialogState.UNCONFIRMED, DialogState.EARLY) if counts_ringing else (DialogState.UNCONFIRMED,)
         pending = sum(call.state in states for call in list_labelled_calls(tracker, label))
-        if pending >= (_MAX_UNANSWERED_PER_CALLER if caller else _MAX_SILENT_WITHOUT_NUMBER):
+        if pending >= (_MAX_UNANSWERED_PER_CALLER if caller else _MAX_PENDING_WITHOUT_NUMBER):
             request.worker.log.warning("forwarding loop ended", user=user, call_id=request.message.call_id)
             return False
     add_label(dialog, label)

@@ -227,6 +227,12 @@ class StirShaken(Feature):
             worker.transaction_layer.timers.start(worker.now, _CALL_STATE_CLEANUP_INTERVAL_S, call, 0)
         return call
 
+    def copy_call_state(self, original: ProxyRequest, request: ProxyRequest) -> None:
+        """Give the copy of an INVITE, which routes a parallel forward, the verdict and signature of the original."""
+        if (state := self.call_states_by_invite.get(original.forwarding)) is not None:
+            own = {"request": request, "added_header_lines": [*state.added_header_lines]}
+            vars(self.get_or_create_call_state(request)).update(vars(state), **own)
+
     def before_relay(self, request: ServerRequest, targets: list[Target] | None) -> None:
         """Bring `verstat` and the signature up to date with the policy's changes and the time."""
         call = self.call_states_by_invite.get(request.forwarding)

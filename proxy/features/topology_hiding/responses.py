@@ -18,6 +18,7 @@ from proxy.dialog.feature_state.topology_hiding import (
     build_topology_hiding_contact,
     put_hiding_state,
 )
+from proxy.dialog.legs.reachability import refresh_targets
 from proxy.features.topology_hiding.b2bua_tags import (
     FLAG_TRANSLATE_TAGS,
     header_changes_to_mask_dialog_ids,
@@ -171,7 +172,7 @@ def store_contact_from_stateless_2xx(worker: WorkerContext, response: Message) -
         dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
             contact, _, nat_address = token.sender_remote_target.partition(b" ")
-            dialog.on_target_refresh(contact, nat_address, b"", b"")
+            refresh_targets(dialog, (contact, nat_address))
 
 
 def _with_callee_routes(hiding_state: TopologyHidingState, routes: list[bytes]) -> TopologyHidingState:

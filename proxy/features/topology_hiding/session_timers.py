@@ -15,6 +15,7 @@ from proxy.dialog.encoding.optional_fields import SESSION_TIMERS_FIELD
 from proxy.dialog.feature_state.bridged import find_other_dialog_of_bridge
 from proxy.dialog.feature_state.topology_hiding import TopologyHidingState, is_dialog_in_b2bua_mode
 from proxy.dialog.legs.nat import sender_nat_address
+from proxy.dialog.legs.reachability import refresh_targets
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.timers.session_timers import (
     SessionTimer,
@@ -100,7 +101,7 @@ def reply_to_session_refresh(forwarding_state: ForwardingState, dialog: Dialog) 
     reject_if_session_interval_too_small(request)
     contact = b"" if forwarding_state.is_sender_unverified else remote_target(request)
     dialog.on_in_dialog_request(request)
-    dialog.on_target_refresh(contact, sender_nat_address(contact, request, forwarding_state.source), b"", b"")
+    refresh_targets(dialog, (contact, sender_nat_address(contact, request, forwarding_state.source)))
     store_session_timers(dialog, {dialog.from_caller: timer})
     raise RequestRejected("OK", 200, _granted_timer_headers(timer))
 

@@ -24,6 +24,7 @@ SEEDS = range(150)  # widen it for a longer search
 TARGETS = (
     *("request.lookup()", "request.lookup()", "request.lookup('sip:carol@example.com')", "[]"),
     *("None", "[sipherd.Target('sip:x@two.example')]", "[sipherd.Target('sip:x@none.example')]"),
+    *("request.lookup() + await mobiles(request, 'carol')", "await mobiles(request, 'carol', 'dave')"),
 )
 LIMITS = ("", "", "timeout=0.3", "timeout=5", "timeout=40", "response_timeout=1", "timeout=3, response_timeout=2")
 STEPS = (
@@ -45,6 +46,11 @@ STEPS = (
     "request.send_request('OPTIONS', 'sip:two.example')",
 )
 ON_REPLY = "@sipherd.on_reply\ndef on_reply(request, reply):\n    if reply.status == 183: reply.drop()\n"
+MOBILES = """
+async def mobiles(request, *names):
+    bob = await request.find_user("bob")
+    return [request.forward_target(name, by=bob) for name in names if request.method == "INVITE"]
+"""
 NAMES = {"two.example": ["192.0.2.11:5060", "192.0.2.12:5060"]}
 MEMBERS = {
     "north": {"uri": "sip:two.example"},
@@ -72,7 +78,8 @@ class RandomScenario(Phones):
         self.rng = rng = random.Random(seed)
         self.policy, more = random_policy(rng), rng.choice(("", ON_REPLY))
         sets = {"trunk": {"members": MEMBERS, "ringing_within": rng.choice((0, 2))}}
-        self.kit = with_policy(directory, self.policy, more, names=NAMES, gateways=sets, profiles=["calls"])
+        options = {"names": NAMES, "gateways": sets, "profiles": ["calls"], "users": {"bob": "secret"}}
+        self.kit = with_policy(directory, self.policy, more + MOBILES, **options)
         self.world = world = self.kit.world
         world.is_dns_delayed = rng.random() < 0.5
         world.unreachable_addresses = {address(f"192.0.2.{rng.randrange(2, 20)}:5060")}

@@ -29,8 +29,10 @@ from proxy.dialog.encoding.layout import (
     LEG_FLAG_STORE_SDP,
 )
 from proxy.dialog.encoding.optional_fields import AGREED_TIMER_FIELD, FORWARDED_BY_FIELD
+from proxy.dialog.feature_state.parallel_forwards import assign_callee
 from proxy.dialog.legs.nat import sender_nat_address
 from proxy.dialog.legs.pending_byes import defer_undelivered_bye
+from proxy.dialog.legs.reachability import refresh_targets
 from proxy.dialog.legs.route_set import remote_target
 from proxy.dialog.states import DialogState
 from proxy.dialog.timers.deadlines import FLAGS_NEEDING_STORED_SDP
@@ -132,6 +134,8 @@ class ForkTracker(ForkObserver):
             self.byes.on_forwarded_bye_result(forwarding, status, branch)
             return
         contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact_set_by_policy
+        if fork.group is not None and dialog.reload():
+            dialog.update_or_retry(assign_callee, dialog.forward_key, message.to_tag)
         if not dialog.has_leg():
             self._on_initial_response(dialog, fork, branch, message, contact)
         if message.status < 200 or forwarding is None:
@@ -192,7 +196,7 @@ class ForkTracker(ForkObserver):
                 timer = encode_agreed_timer(message, True, self.worker.wall)
                 dialog.queue_optional_field_for_next_write(AGREED_TIMER_FIELD, timer)
             remove_pending_invite_on_next_write(dialog)
-            if forwarding is not None and isinstance(fork, Fork) and len(fork.branches) > 1:
+            if forwarding is not None and isinstance(fork, Fork) and (len(fork.branches) > 1 or fork.group):
                 stage_pending_cancels(dialog, fork, branch)
             dialog.on_answer(
                 message, socket, destination.hostport_with_uri_params, contact, branch.responder_address, flags
@@ -237,7 +241,7 @@ class ForkTracker(ForkObserver):
         )
         if forwarding_state.is_sender_unverified:
             sender_contact = EMPTY_BYTES
-        dialog.on_target_refresh(sender_contact, sender_address, contact, nat_address)
+        refresh_targets(dialog, (sender_contact, sender_address), (contact, nat_address))
         if dialog.has_bridge_state():
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)
 

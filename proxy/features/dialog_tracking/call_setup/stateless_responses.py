@@ -20,7 +20,9 @@ from proxy.dialog.encoding.optional_fields import (
     INVOICE_NUMBERS_FIELD,
     REJECTION_PHRASE_FIELD,
 )
+from proxy.dialog.feature_state.parallel_forwards import assign_callee
 from proxy.dialog.legs.nat import nat_address_for_contact
+from proxy.dialog.legs.reachability import refresh_targets
 from proxy.dialog.legs.route_set import extract_route_set_to_callee, remote_target
 from proxy.dialog.replication.deferred_messages import (
     CalleeRoutingInfo,
@@ -79,6 +81,8 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
     nat_address = nat_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
     flags = 0
+    if stored is not None and status < 300:
+        dialog.update_or_retry(assign_callee, stored.forward_key, response.to_tag)
     if status >= 200 and stored is not None:
         flags = _store_branch_cdr_fields(call_tracker, dialog, stored, source)
     elif status >= 200 and load_pending_invite_state(dialog) is not None:
@@ -180,7 +184,7 @@ def _track_in_dialog_response(call_tracker: CallTracker, response: Message, sour
     elif response.status < 300 and has_arrived:
         contact, responder = remote_target(response), dialog.recipient()
         nat_address = nat_address_for_contact(contact, responder.nat_address and responder.contact, source)
-        dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, nat_address)
+        refresh_targets(dialog, (EMPTY_BYTES, EMPTY_BYTES), (contact, nat_address))
 
 
 def _may_be_party(call_tracker: CallTracker, party: Party, address: Address) -> bool:

@@ -31,7 +31,9 @@ _CHECK_INTERVAL_S: Final = 1.0
 def stage_pending_cancels(dialog: Dialog, fork: Fork, answering: Branch | None) -> None:
     """Stage the CANCELs of a fork's open branches for the next write, except for the branch that has sent the 2xx."""
     listeners, encoded = fork.worker.server_identity.listeners, b""
-    branches = [branch for branch in fork.branches if branch is not answering and _may_be_ringing(branch)]
+    branches = [
+        branch for branch in fork.list_branches_of_call() if branch is not answering and _may_be_ringing(branch)
+    ]
     for branch in branches:
         with suppress(BadMessage):
             cancel = fork.build_branch_cancel(branch, answering is not None)

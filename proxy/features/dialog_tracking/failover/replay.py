@@ -15,18 +15,21 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
-from typing import Final
+from typing import Any, Final, cast
 
 from proxy.core.branch import Branch, find_responder_address, group_by_q
 from proxy.core.branch_states import CALLING, PROCEEDING
 from proxy.core.cseq import increase_cseq
 from proxy.core.default_target import find_default_target
 from proxy.core.fork import Fork
+from proxy.core.fork_group import ParallelForward
 from proxy.core.hooks import get_topology_hiding_hooks
 from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import edits_to_remove_asserted_identity
+from proxy.core.proxy_request import ProxyRequest, make_proxy_request
 from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.feature_state.parallel_forwards import KEY_PREFIX, has_ended
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogState
 from proxy.features.dialog_tracking.failover.lost_connection import InvitePoller, has_lost_connection
@@ -34,6 +37,7 @@ from proxy.features.dialog_tracking.failover.ring_timeout import must_wait_for_4
 from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
     StoredBranch,
+    load_pending_invite_state,
     restore_target_uri_and_path,
 )
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import leads_to_gateway
@@ -94,7 +98,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         request = self.request
         if request.stored_invite_replay is self and now >= self.policy_rerun_deadline:
             self.restore_remaining_branches()
-        if request.stored_invite_replay is self or (self._waits_for_media() and now < self.policy_rerun_deadline):
+        is_restoring = self._waits_for_media() or self._waits_for_forwards()
+        if request.stored_invite_replay is self or (is_restoring and now < self.policy_rerun_deadline):
             request.worker.transaction_layer.timers.start(now, _REPLAY_POLL_INTERVAL_S, self, 0)
             return
         if self.cancel_reason is not None and not request.cancelled:
@@ -108,7 +113,13 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         the media relay to rewrite its SDP.
         """
         fork = self.request.fork
-        return fork is not None and any(branch.callback_instead_of_resending is not None for branch in fork.branches)
+        branches = [] if fork is None else fork.list_branches_of_call()
+        return any(branch.callback_instead_of_resending is not None for branch in branches)
+
+    def _waits_for_forwards(self) -> bool:
+        """Return True while the policy runs again for a parallel forward, and has not restored its branches."""
+        group = None if self.request.fork is None else self.request.fork.group
+        return group is not None and any(each.request.stored_invite_replay is not None for each in group.forwards)
 
     # -- the core's `InviteCrashRecovery` interface -----------------------------------------------
 
@@ -228,6 +239,9 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         fork.forwarding_attempt_number = stored_branch.forwarding_attempt_number
         fork.final_response_deadline_ms = stored_branch.ring_deadline_ms
         branch = fork.add_branch(target, stored_branch.max_breadth)
+        if stored_branch.via_branch.startswith(KEY_PREFIX):
+            self._restore_forward(fork, branch, stored_branch)
+            return
         branch.via_branch, branch.sent_at_ms = stored_branch.via_branch, stored_branch.sent_ms
         branch.address_without_dns_lookup = branch.destination = stored_branch.destination
         protected = fork.worker.features[GatewayAndTrustedAddresses]
@@ -243,6 +257,30 @@ class InviteRecoveryAfterTakeover(TimerOwner):
             fork.restore_timed_out_branch(branch, fork.worker.now)
         else:
             fork.send_branch(branch, fork.worker.now)  # this may query the media relay first
+
+    def _restore_forward(self, fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
+        """Restore a parallel forward. The policy runs again for it if it is still open, and still among the targets."""
+        starter, worker, forward_target = self.request, fork.worker, branch.target.forward
+        branch.target.forward = forward_target or True
+        branch.via_branch = stored_branch.via_branch
+        branch.ringing_since = worker.now if stored_branch.has_rung else 0.0
+        dialog = self.dialog.open_forward(stored_branch.via_branch)
+        if dialog is None or (stored_branch.failure_status and not stored_branch.needs_cancel):
+            fork.restore_branch_failure(branch, stored_branch.failure_status or 480)
+        if dialog is None:
+            return
+        request = make_proxy_request(worker, starter.message, starter.source, starter.listener)
+        forward = ParallelForward(cast(ProxyRequest, starter), request, branch, dialog)
+        if stored_branch.failure_status or has_ended(dialog, forward.key):
+            forward_target = None
+        # The timer lets the other branches be restored first, in case this one fails at once.
+        worker.transaction_layer.timers.start(worker.now, 0.0, _ForwardRerun(forward, forward_target), 0)
+        state = load_pending_invite_state(dialog)
+        if state is not None and state.branches:
+            replay = request.stored_invite_replay = InviteRecoveryAfterTakeover(request, dialog, state, lambda: None)
+            replay.may_send_invite = replay.may_send_invite and self.may_send_invite
+        if stored_branch.needs_cancel:
+            fork.restore_timed_out_branch(branch, worker.now)
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
         """Create the client transaction of a restored pending branch, and retransmit its INVITE.
@@ -278,6 +316,8 @@ class InviteRecoveryAfterTakeover(TimerOwner):
                 layer.outbox.append((invite, address, listener, client))
         branch.client_transaction = client
         fork.start_branch_timers(branch, now)
+        if fork.group is not None:
+            fork.group.on_progress(fork)
         if has_lost_connection(worker, branch, self.is_from_peer):
             poller = InvitePoller(fork, branch, self.dialog, self.may_send_invite and (is_recent or is_ringing))
             poller.start(now, partial(self._may_have_stopped_ringing, branch) if is_outdated else None)
@@ -285,6 +325,23 @@ class InviteRecoveryAfterTakeover(TimerOwner):
         if push and branch.state == CALLING and not push.is_unreachable and is_reachable(worker, branch.target):
             for feature in worker.features.hooks_for_delay_branch:
                 feature.delay_branch(branch, now)  # only watches for the app's next REGISTER
+
+
+class _ForwardRerun(TimerOwner):
+    """The continuation of a parallel forward that was taken over."""
+
+    def __init__(self, forward: ParallelForward, forward_target: Any) -> None:
+        self._forward, self._forward_target = forward, forward_target
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Run the policy for the forward. Without a target, only restore its branches."""
+        request = self._forward.request
+        if request.cancelled or request.final_status:
+            return
+        if self._forward_target is None:
+            request.on_policy_returned()
+        else:
+            self._forward_target.run_handler(self._forward)
 
 
 def _restore_branch_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:

@@ -15,11 +15,16 @@ are little-endian, and a string is a u16 length and its bytes. Later versions ma
               gateway name, failure response
               u8 1, only if the branch has timed out and still awaits its final response
 
+A parallel forward is a branch with its key in place of the Via branch. Its terms have a state of their own, which
+lacks the INVITE (parallel_forwards.py).
+
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
 final response (rule R27).
 """
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import cython
 
@@ -43,6 +48,7 @@ from proxy.dialog.encoding.optional_fields import (
     REMOTE_PHONES_FIELD,
     SETUP_STATE_FIELD,
 )
+from proxy.dialog.feature_state.parallel_forwards import list_terms
 from proxy.dialog.legs.remote_phones import encode_remote_phones
 from proxy.dialog.view import DialogView
 from proxy.features.dialog_tracking.call_setup.invoice_numbers import encode_invoice_numbers
@@ -85,6 +91,7 @@ class StoredBranch:
         flags_offset = _ENCODED_BRANCH_FIXED_PART_BYTES + _encoded_size(texts)
         self.needs_cancel = block.startswith(b"\1", flags_offset)
         self.has_rung = block.startswith(b"\1", flags_offset + 1)  # stored only once the branch has failed
+        self.forward_key = EMPTY_BYTES  # the parallel forward that has sent it, if `find_stored_branch` has found one
 
 
 class CallSetupState:
@@ -194,7 +201,7 @@ def end_dialog_with_final_response(dialog: Dialog, fork: Fork) -> None:
         text = p[:offset]
         dialog.queue_optional_field_for_next_write(FAILURE_RESPONSE_FIELD, bytes(text))
     for branch in fork.branches:
-        if branch.state != FINAL_RESPONSE_RECEIVED:
+        if branch.state != FINAL_RESPONSE_RECEIVED or fork.group is not None:
             stage_pending_cancels(dialog, fork, None)
             break
     stage_failed_attempts(dialog, fork.forwarding, fork.branches, fork.final_status)
@@ -253,6 +260,12 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
     for branch in () if state is None else state.branches:
         if branch.via_branch == via_branch:
             return branch
+    for key, terms in list_terms(dialog).items():
+        with suppress(KeyError, ValueError):
+            for branch in CallSetupState(terms[SETUP_STATE_FIELD]).branches:
+                if branch.via_branch == via_branch:
+                    branch.forward_key = key
+                    return branch
     return None
 
 

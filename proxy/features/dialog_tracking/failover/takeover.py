@@ -61,6 +61,7 @@ from proxy.features.dialog_tracking.failover.ring_timeout import (
 )
 from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
+    find_stored_branch,
     load_pending_invite_state,
     take_call_setup_ownership,
 )
@@ -442,7 +443,7 @@ class CallSetupFailover:
         """
         dialog = self.call_tracker.dialog_tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._stored_invite_if_still_valid(dialog)
-        if dialog is None or state is None or not _belongs_to_stored_invite(message, state):
+        if dialog is None or state is None or not _belongs_to_stored_invite(message, dialog, state):
             is_unknown = dialog is None or state is not None
             return is_unknown and self.filter_for_unknown_call_messages.should_drop_unmatched_message(
                 message, source, dialog is not None
@@ -588,10 +589,9 @@ def _expire_setup(dialog: Dialog) -> bool:
     return is_waiting and dialog.state <= STATE_EARLY
 
 
-def _belongs_to_stored_invite(message: Message, state: CallSetupState) -> bool:
+def _belongs_to_stored_invite(message: Message, dialog: Dialog, state: CallSetupState) -> bool:
     """Return True for a stored INVITE's CANCEL (RFC 3261 §9.1), or a response on its branches."""
     if not message.is_request:
-        via_branches = [branch.via_branch for branch in state.branches]
-        return message.cseq_method == "INVITE" and message.branch in via_branches
+        return message.cseq_method == "INVITE" and find_stored_branch(dialog, message.branch) is not None
     invite = parse(state.invite)
     return (message.branch, message.cseq) == (invite.branch, invite.cseq)

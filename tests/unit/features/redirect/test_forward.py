@@ -103,7 +103,7 @@ def test_number_cannot_name_a_host_or_a_header(node):
         ("INVITE", 'await request.forward("", by=user)', "ValueError"),
         ("INVITE", 'await request.forward("1", by=user, reason="a;b")', "ValueError"),
         ("MESSAGE", 'await request.forward("1", by=user)', "ValueError"),
-        ("INVITE", 'request.relay("sip:echo@192.0.2.9"); await request.forward("1", by=user)', "RuntimeError"),
+        ("MESSAGE", 'request.forward_target("1", by=user)', "ValueError"),
         ("INVITE", 'request.forward("1", by=user); request.reply(486)', "await"),
     ],
 )
