@@ -69,7 +69,7 @@ _COPIED_ATTRIBUTES = (
     *("message", "request_uri", "addressed_uri", "is_uri_set_by_policy", "uri_from_3xx_or_refer", "loop_hash"),
     *("top_via", "source_host_and_connection", "own_route_count", "drops_last_route_value", "remaining_routes"),
     *("adds_record_route", "outgoing_listener", "flow_tokens", "extra_route_params", "our_name_in_responses"),
-    *("dialog_id", "original_cseq", "authenticated_caller", "topology_hiding_state"),
+    *("dialog_id", "original_cseq", "authenticated_caller", "topology_hiding_state", "number_formats"),
 )
 _request_buffer = BytesBuilder()
 
@@ -133,6 +133,7 @@ class ForwardingState:
         self.is_source_checked = self.is_source_trusted = False  # the stored result of `has_trusted_source`
         self.our_name_in_responses = b""  # the sender's `our_name`, for the Contact of responses
         self.leg_route: Any = None  # the `LegRoute` to the recipient, if the request's URIs are not enough
+        self.number_formats: Any = None  # the `NumberFormats`, if a called user has one
 
     def copy_from(self, other: ForwardingState) -> None:
         """Take over what the core and the policy have decided so far, but not the gateways that were tried."""

@@ -13,6 +13,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import cython
+
 from proxy.constants import CAPABILITY_HEADERS, DIALOG_FORMING_METHODS, SIP_PORT, reason_phrase
 from proxy.core import history
 from proxy.core.async_operations import AsyncOperation
@@ -139,7 +141,7 @@ class ServerRequest(PolicyRunner):
         self.has_own_route, self.is_resumed_after_takeover = other.has_own_route, other.is_resumed_after_takeover
         self.is_transfer_invite, self.verified_caller_uri = other.is_transfer_invite, other.verified_caller_uri
         self.aors_tried_in_redirects = list(other.aors_tried_in_redirects or ())
-        self._values_stored_by_policy = dict(other._values_stored_by_policy or {})
+        self._values_stored_by_policy = dict(cython.cast(ServerRequest, other)._values_stored_by_policy or {})
 
     # -- running the policy ---------------------------------------------------------------------
 

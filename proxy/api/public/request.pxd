@@ -42,6 +42,7 @@ cdef list _set_next_hop_and_socket(
 )
 @cython.locals(outcome=RelayFuture)
 cdef RelayFuture _result_for_empty_targets(ProxyRequest request)
+cdef _write_identities(ProxyRequest request, list targets, object gateways)
 cdef bint _is_ack(ProxyRequest request) except -1
 cdef object _unwrap_gateways(object gateways)
 @cython.locals(groups=AddressGroups)

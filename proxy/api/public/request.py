@@ -236,7 +236,7 @@ class Request(RequestEditor):
         await fetch_bindings_of_new_uri(request)
         return True
 
-    def lookup_number(self, uri: str | Uri | None = None) -> Awaitable[list[Target]]:
+    def lookup_number(self, uri: str | Uri | None = None, *, number_format: str = "") -> Awaitable[list[Target]]:
         """Return the contacts of the user who has a number as name or alias. The Request-URI stays as it is.
 
         A PBX account gets the number in place of its Contact's user part, and may present the caller's number while
@@ -244,14 +244,17 @@ class Request(RequestEditor):
 
         Args:
             uri: The number in a local domain; by default the Request-URI.
+            number_format: How a relay to these contacts writes public numbers: "plus" (+49305552123), "digits"
+                (49305552123) or "national" (0305552123). By default they stay as they are.
 
         Raises:
-            ValueError: The URI is invalid.
+            ValueError: The URI or the format is invalid.
 
         Example:
             await request.relay(await request.lookup_number())
         """
-        awaitable = lookup_number(self._request, self._request.uri if uri is None else parse_uri_from_policy(uri))
+        number = self._request.uri if uri is None else parse_uri_from_policy(uri)
+        awaitable = lookup_number(self._request, number, number_format)
         return MappedAwaitable(MissingAwaitDetector("lookup_number", awaitable), _public_targets)
 
     def routes(self, number: str = "", *, group: int | None = None) -> Routes:
@@ -414,8 +417,7 @@ class Request(RequestEditor):
             socket: The listener to send from, as "host:port".
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
                 address. A caller from another domain needs no credentials for registered phones, or for a fixed URI
-                without a number, such as "sip:voicemail@192.0.2.20", except for a NOTIFY. False relays for any
-                sender.
+                without a number, such as "sip:voicemail@192.0.2.20", except for a NOTIFY. False relays for anyone.
 
         Returns:
             The result. With an empty list of targets it is 480 at once, which the caller gets
@@ -443,7 +445,7 @@ class Request(RequestEditor):
         is_empty = core_targets is not None and len(core_targets) == 0
         if is_empty and (request.fork is None or not request.fork.open_branch_count):
             return to_public_relay_result(request, _result_for_empty_targets(request))
-        protect_caller_id(request, core_targets, None)
+        _write_identities(request, core_targets, None)
         outcome = request.relay(core_targets, timeout, response_timeout, continue_on_6xx)
         if _is_ack(request):
             relay_ack(request, core_targets, outcome)
@@ -495,7 +497,7 @@ class Request(RequestEditor):
             return _make_denied_result(self._request)
         if self._request.parallel_forward is not None and leads_to_voicemail(self._request, destination):
             return to_public_relay_result(self._request, _result_for_empty_targets(self._request))
-        protect_caller_id(self._request, None, destination)
+        _write_identities(self._request, None, destination)
         return relay_to_gateways(
             self._request,
             destination,
@@ -929,6 +931,13 @@ async def transfer_call(
 def recipient_supports(request: ProxyRequest, method: str) -> bool:
     """Return True if the recipient of an in-dialog request supports `method`."""
     return InDialogRequestRecipient(request.worker, request._dialog(), request.forwarding).supports(method)
+
+
+def _write_identities(request: ProxyRequest, targets: list[InternalTarget] | None, gateways: Any) -> None:
+    """Give a request the caller ID and the number format that a relay's destination must get."""
+    protect_caller_id(request, targets, gateways)
+    if request.forwarding.number_formats is not None:
+        request.forwarding.number_formats.apply(request.forwarding, targets)
 
 
 def _is_ack(request: ProxyRequest) -> bool:

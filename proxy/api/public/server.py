@@ -416,7 +416,8 @@ class Server:
             algorithm: The algorithm, such as "TAILDROP"; by default the configured one.
 
         Returns:
-            True if the use is allowed. Emergency calls are always allowed.
+            True if the use is allowed. Emergency calls are always allowed, and so are ringing calls whose handler runs
+            again after a reload or a failover.
 
         Example:
             if not request.rate_limit(f"cps {user.aor}", limit=5):
@@ -426,7 +427,7 @@ class Server:
             return True
         if isinstance(self._runner, ProxyRequest):
             request = self._runner
-            if request.is_emergency:
+            if request.is_emergency or request.is_resumed_after_takeover:
                 return True
             request.rejected_by = REJECTED_BY_RATE_LIMIT + as_bytes(name)
         return False

@@ -18,7 +18,8 @@ from proxy.core.user import User
 from proxy.dialog.call_index import find_labelled_call
 from proxy.errors import BadMessage
 from proxy.features.auth.anonymous import find_registered_domain, parse_first_hop
-from proxy.features.auth.known_users import get_number_owner
+from proxy.features.auth.known_users import get_home, get_number_owner
+from proxy.numbers.formats import read_any_format
 from proxy.registrar.domains import is_ip_address
 from proxy.sip.header_ids import DIVERSION, FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr, split_commas
@@ -90,6 +91,11 @@ def has_call_from(worker: WorkerContext, account: bytes, number: bytes) -> bool:
     return find_labelled_call(worker.dialog_tracker, inbound_call_label(account, number)) is not None
 
 
+def read_claimed_number(worker: WorkerContext, account: bytes, number: bytes) -> bytes:
+    """Return in E.164 format a public number that a user has written in any format; b"" for anything else."""
+    return read_any_format(number.decode("utf-8", "replace"), get_home(worker, account)).encode()
+
+
 class CallerNumbers:
     """The check of one initial INVITE. `owns_alias` says whether a URI is an alias of the authenticated user."""
 
@@ -102,7 +108,8 @@ class CallerNumbers:
         """Set `request.verified_caller_uri`, and correct From and Diversion even if the policy does not screen them."""
         request, is_forwarded = self._request, False
         headers = () if request.verified_caller_uri else (*_IDENTITY_HEADERS, FROM)
-        for number in dict.fromkeys(number_in(request.message.header(header)) for header in headers):
+        claims = [number_in(request.message.header(header)) for header in headers]
+        for number in dict.fromkeys(each for claim in claims for each in self._list_spellings(claim)):
             is_forwarded = self._is_current_caller(number)
             if is_forwarded or await self._is_alias(number):
                 request.verified_caller_uri = self._uri_of(number)
@@ -111,6 +118,12 @@ class CallerNumbers:
             self._replace_from()
         if self._is_pbx and (is_forwarded or request.message.has(DIVERSION)):
             await self._replace_diversion()
+
+    def _list_spellings(self, number: bytes) -> list[bytes]:
+        """Return a claimed number as it is, and in E.164 format if it has another, as is usual for a PBX."""
+        is_other_format = number.isdigit() and number != self._user.name
+        e164 = read_claimed_number(self._request.worker, self._user.aor, number) if is_other_format else b""
+        return [number, e164] if e164 else [number]
 
     async def _is_alias(self, number: bytes) -> bool:
         if number in (b"", self._user.name):
@@ -138,7 +151,8 @@ class CallerNumbers:
         """Name one of the account's numbers as the only diverting user (RFC 5806)."""
         received = self._request.message.header(DIVERSION) or b""
         number, reason = number_in(received), _DIVERSION_REASON.search(received)
-        uri = self._uri_of(number if await self._is_alias(number) else self._user.name)
+        owned = [each for each in self._list_spellings(number) if await self._is_alias(each)]
+        uri = self._uri_of(owned[0] if owned else self._user.name)
         changes = self._request.forwarding.header_changes()
         changes.remove(b"Diversion")
         changes.add(b"Diversion", b"<%b>;reason=%b;counter=1" % (uri, reason[1] if reason else b"unknown"))

@@ -9,6 +9,7 @@ from proxy.core.call_jobs import run_without_waiting
 from proxy.core.context import WorkerContext
 from proxy.features.auth.directory import DirectoryUnavailable, UserDirectory
 from proxy.features.auth.directory_records import Profile
+from proxy.numbers.home import Home
 from proxy.sip.uri import unescape_user
 
 _Result = TypeVar("_Result")
@@ -30,6 +31,11 @@ def get_profile(worker: WorkerContext, aor: bytes) -> Profile:
     if directory.has_records:
         return directory.get_profile(name, domain) or _UNKNOWN_PROFILE
     return _run_lookup(directory.find_profile(name, domain)) or _UNKNOWN_PROFILE
+
+
+def get_home(worker: WorkerContext, aor: bytes) -> Home:
+    """Return the country and the area of a user's public number; a home without a country if none is known."""
+    return Home().of(_decode(aor.rpartition(b"@")[0]) if aor.startswith(b"+") else get_profile(worker, aor).number)
 
 
 def _run_lookup(lookup: Coroutine[Any, Any, _Result]) -> _Result | None:

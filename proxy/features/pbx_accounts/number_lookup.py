@@ -9,10 +9,12 @@ from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.user import User
 from proxy.dialog.call_index import add_label
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.caller_numbers import inbound_call_label, number_in
+from proxy.features.auth.caller_numbers import inbound_call_label, number_in, read_claimed_number
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.dialog_tracking.profiles import track_call
+from proxy.features.pbx_accounts.number_formats import NumberFormats, respell_uri
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
+from proxy.numbers.formats import NUMBER_FORMATS
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import FROM, P_ASSERTED_IDENTITY
 from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
@@ -20,8 +22,8 @@ from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
 _CALLED_PARTY_LINE: Final = b"P-Called-Party-ID: <sip:%b@%b>\r\n"  # RFC 7315 §4.2
 
 
-async def lookup_number(request: ProxyRequest, number: Uri) -> list[Target]:
-    """Return the contacts of the user who has `number` as name or alias."""
+async def lookup_number(request: ProxyRequest, number: Uri, number_format: str) -> list[Target]:
+    """Return the contacts of the user who has `number` as name or alias, and who expects any `number_format`."""
     features = request.worker.features
     users, auth = features.get(UserLookup), features.get(Authentication)
     domain = request.worker.registrar.rules.domains.local_domain_for_host(number.host)
@@ -32,11 +34,22 @@ async def lookup_number(request: ProxyRequest, number: Uri) -> list[Target]:
     phones = lookup_contacts(request, owner, request.method)
     uri = parse_uri(owner)
     account = User(unescape_user(uri.user), uri.host)
+    if phones and number_format:
+        number = _note_format(request, phones[0].aor, number_format, number)
     if phones and auth is not None and await auth.is_pbx_account(account):
         for phone in phones:
             _address_to_number(phone, number)
         _allow_forwarding(request, account)
     return phones
+
+
+def _note_format(request: ProxyRequest, aor: bytes, number_format: str, number: Uri) -> Uri:
+    """Have the relays to a user write numbers in a format, and return the called number in it."""
+    if number_format not in NUMBER_FORMATS:
+        raise ValueError(f"number_format must be one of {', '.join(NUMBER_FORMATS)}, not {number_format!r}")
+    forwarding = request.forwarding
+    forwarding.number_formats = forwarding.number_formats or NumberFormats()
+    return parse_uri(respell_uri(number.raw, forwarding.number_formats.add_user(forwarding, aor, number_format)))
 
 
 def _address_to_number(phone: Target, number: Uri) -> None:
@@ -61,6 +74,8 @@ def _allow_forwarding(request: ProxyRequest, account: User) -> None:
     else:  # only what the policy has asserted, usually by `screen_caller_id`
         callers = [changes.new_header_value(P_ASSERTED_IDENTITY)]
     numbers = set(map(number_in, callers)) - {b""}
+    if forwarding.number_formats is not None:  # the PBX gets another spelling, which is read as E.164
+        numbers = {read_claimed_number(worker, account.aor, number) or number for number in numbers}
     if numbers and not asks_for_identity_privacy(request.message, changes) and track_call(request):
         for number in numbers:
             if forwarding.dialog is not None:  # a spiral has no record of its own

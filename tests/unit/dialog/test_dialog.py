@@ -272,7 +272,7 @@ CHANGES: list[Callable[[Dialog], object]] = [
     lambda call: call.on_ack(is_for_2xx=True),
     lambda call: call.on_bye_response(2, 200),
     lambda call: call.on_in_dialog_request(in_dialog_request(b"INFO", 2)),
-    lambda call: call.sender().update_or_retry(refresh_targets, (b"sip:new", b""), (b"", b"")),
+    lambda call: refresh_targets(call, (b"sip:new", b"")),
     lambda call: call.store_rewritten_uris(b"sip:new", b"", b""),
     lambda call: call.on_failure(486),
     lambda call: call.extend_setup_deadline(),
@@ -653,9 +653,9 @@ def test_target_refresh_updates_both_parties(trackers, from_tag, to):
         record = matched.record()
         return {side.tag: (side.contact, side.nat_address) for side in (record.caller, *record.callees)}
 
-    matched.sender().update(refresh_targets, (b"sip:own", b"own:1"), (b"sip:other", b"other:1"))
+    refresh_targets(matched, (b"sip:own", b"own:1"), (b"sip:other", b"other:1"))
     assert targets() == {from_tag: (b"sip:own", b"own:1"), to: (b"sip:other", b"other:1")}
-    matched.sender().update(refresh_targets, (b"sip:own", b""), (b"", b"other:2"))
+    refresh_targets(matched, (b"sip:own", b""), (b"", b"other:2"))
     assert targets() == {from_tag: (b"sip:own", b""), to: (b"sip:other", b"other:1")}
 
 

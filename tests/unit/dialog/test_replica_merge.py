@@ -430,7 +430,7 @@ def leg_with(**more: Any) -> bytes:
         body(to_uri=b"x" * (bounds.MAX_DIALOG_URI_BYTES + 1)),
         body(sharing_tag=b"\0"),
         body(profiles=[(b"n" * 32, b"")]),
-        body(profiles=[(b"n", b"%d" % number) for number in range(9)]),
+        body(profiles=[(b"n", b"%d" % number) for number in range(65)]),
         body(variables={b"%d" % number: b"x" * 1_000 for number in range(9)}),
         body(callees=[LegRecord(state=DialogState.EARLY)] * (bounds.MAX_DIALOG_LEGS + 1)),
         body(caller=LegRecord(b"from", b"sip:a@b>\r\n")),
@@ -475,7 +475,7 @@ def test_record_with_maximum_values_is_accepted():
         to_uri=b"\t" + text[1:],
         source=b"s" * 64,
         variables={b"n" * 255: b"v" * 3_841},
-        profiles=[(b"n" * 31, b"%096d" % number) for number in range(8)],
+        profiles=[(b"n" * 31, b"%096d" % number) for number in range(64)],
         caller=LegRecord(b"from", **sides),
         callees=[replace(leg, **times)] * 16,
     )

@@ -311,8 +311,8 @@ def test_profiles_are_read_up_to_their_limits():
         "profiles": encode_opensips_name_value_pairs(pairs).decode(),
     }
     assert dialog_record_from_row(row).profiles == pairs[::2]
-    row["profiles"] = encode_opensips_name_value_pairs([(b"n", b"%d" % number) for number in range(9)]).decode()
-    assert len(dialog_record_from_row(row).profiles) == 8
+    row["profiles"] = encode_opensips_name_value_pairs([(b"n", b"%d" % number) for number in range(65)]).decode()
+    assert len(dialog_record_from_row(row).profiles) == 64
     assert dialog_record_from_row(row | {"profiles": "n#1#v|n/s/x#1#v|"}).profiles == [(b"n", b"v")]
 
 

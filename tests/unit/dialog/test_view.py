@@ -35,7 +35,7 @@ def assign(view, name):
     return value
 
 
-@pytest.mark.parametrize("name", sorted({*stored_fields(DialogView)} - {"size"}))
+@pytest.mark.parametrize("name", sorted({*stored_fields(DialogView)} - {"size", "encoded_variables"}))
 def test_field_of_a_call_changes_only_itself(record, name):
     view = view_of(record)
     value = assign(view, name)

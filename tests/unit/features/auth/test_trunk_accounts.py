@@ -317,6 +317,19 @@ def test_short_codes_and_local_numbers_never_go_abroad(example, name):
     assert example.carrier.numbers() == ["115", "116117"]
 
 
+def test_carrier_gets_e164_after_a_pbx_with_national_numbers_has_failed(example):
+    example.kit.users.settings[ACME] = {"number_format": "national", "outage_number": MOBILE}
+    example.acme.status = example.spare.status = 503
+    example.dial_in(DESK, "Diversion: <sip:+4989777777@carrier.example>", "P-Asserted-Identity: <sip:4940111111@x>")
+
+    def list_numbers(agent):
+        lines = (values(agent.requests("INVITE")[-1], name) for name in ("To", "Diversion"))
+        return [*presented(agent), *(value.partition(":")[2].partition("@")[0] for line in lines for value in line)]
+
+    assert list_numbers(example.spare) == ["040111111", "040111111", "0" + DESK[3:], "089777777"]
+    assert list_numbers(example.carrier) == ["+4940111111", "+4940111111", DESK, MAIN, "+4989777777"]
+
+
 def test_national_number_in_an_identity_header_is_presented(example):
     assert example.dial_out("112", MAIN, f"P-Preferred-Identity: <sip:0{DESK[3:]}@{PBX}>").status == 200
     assert presented(example.carrier) == (DESK, DESK)
