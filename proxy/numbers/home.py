@@ -57,10 +57,12 @@ class Home:
         Example:
             manchester = sipherd.Home("GB", "020").of("+441614960000")
         """
-        plan = self._find_plan(number) if number[:1] == "+" and number[1:].isdigit() and number.isascii() else None
+        plan = self._plan
+        if plan is None or plan.shares_country_code or not number.startswith(plan.e164_prefix):
+            plan = self._find_plan(number) if number[:1] == "+" and number[1:].isdigit() and number.isascii() else None
         if plan is None or plan.region == NO_COUNTRY:
             return self
-        home = Home()
+        home = Home.__new__(Home)
         home._plan = plan
         home._area_code = self._area_code if plan is self._plan else ""
         home._number = number
@@ -83,6 +85,9 @@ class Home:
         return None, dialled
 
     def _find_plan(self, number: str) -> NumberingPlan | None:
+        own = self._plan
+        if own is not None and number.startswith(own.e164_prefix) and own.find_type(number[len(own.e164_prefix) :]):
+            return own
         plans = find_plans(number[1:])
         if len(plans) < 2:
             return plans[0] if plans else None

@@ -57,6 +57,11 @@ class NumberingPlan:
         self._classes = {name: self._list_classes(name) for name in (*_CLASS_BY_TYPE, UNKNOWN_TYPE)}
 
     @cached_property
+    def shares_country_code(self) -> bool:
+        """True if other regions have the same country code."""
+        return len(load_plans_of_code(self.country_code)) > 1
+
+    @cached_property
     def _types(self) -> re.Pattern[str]:
         return re.compile("|".join(f"(?P<{name}>{self._pattern(name)})" for name in _CLASS_BY_TYPE))
 

@@ -22,6 +22,10 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
 
     user_settings: type[UserSettings] = UserSettings
 
+    def __init__(self, settings: sipherd.ServiceSettings) -> None:
+        super().__init__(settings)
+        self._premium_prefixes = (_TELEVOTING, *settings.premium)
+
     async def register(self, request: sipherd.Request) -> None:
         """Store the contact of an authenticated phone."""
         if await request.authorize():
@@ -83,11 +87,12 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
     ) -> None:
         """Route a public number, a short code, or a name that a gateway or a prefix has kept from being found."""
         number = self.read_number(dialled, home, caller is None)
-        is_public = number is not None and number.is_valid and number.e164
-        if not is_public and (named := await request.find_user(dialled)) and named.name != PORTED_OUT:
+        e164 = "" if number is None else number.e164
+        named = None if number and number.is_valid and e164 else await request.find_user(dialled)
+        if named and named.name != PORTED_OUT:
             await self._deliver(request, caller, named, dialled, is_extension=not dialled.startswith("+"))
             return
-        callee = await request.find_user(number.e164) if number and number.e164 else None
+        callee = await request.find_user(e164) if e164 else None
         if number and callee and callee.name != PORTED_OUT:
             await self._deliver(request, caller, callee, number.digits, is_extension=False)
         elif number is None or request.method != "INVITE":
@@ -102,7 +107,7 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
     def read_number(self, dialled: str, home: sipherd.Home, from_carrier: bool) -> sipherd.Number | None:
         """Return the public number or the short code that was dialled; None if it is neither."""
         number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
-        if number is not None and number.digits.startswith((_TELEVOTING, *self.settings.premium)):
+        if number is not None and number.digits.startswith(self._premium_prefixes):
             return number._replace(classes=number.classes | {"premium"}, is_free=False)
         return number
 

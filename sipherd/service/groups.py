@@ -30,10 +30,15 @@ async def list_members(request: sipherd.Request, group: sipherd.User) -> list[si
 
 
 async def list_phones(request: sipherd.Request, users: list[sipherd.User]) -> list[sipherd.Target]:
-    """Return the registered contacts of some users."""
+    """Return the registered contacts of some users. Each user's preferred ones ring at once, whatever their q value."""
     phones = []
     for user in users:
-        phones += await request.lookup_number(build_uri(user.aor))
+        own = await request.lookup_number(build_uri(user.aor))
+        best_q = max((phone.q for phone in own), default=1.0)
+        for phone in own:
+            if phone.q == best_q:
+                phone.q = 1.0
+        phones += own
     return phones[:MAX_TARGETS]
 
 

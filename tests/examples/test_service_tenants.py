@@ -93,6 +93,7 @@ def test_opening_hours_have_their_own_time_zone_and_let_colleagues_through(site)
 
 
 def test_ring_group_rings_all_members_until_one_answers(site):
+    site.register(f"sip:{BEN}", f"sip:20001@{site.hosts[BEN]}", q="0.5")
     sent = site.call_in(MAIN_NUMBER)
     assert site.reached(sent) == f"{ANN}, {BEN}"
     first, second = list_invites(sent)

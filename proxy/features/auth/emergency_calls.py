@@ -17,22 +17,22 @@ def is_emergency_number_for(worker: WorkerContext, user: User, number: bytes) ->
 
     India's 100, for example, is a usual extension at providers elsewhere.
     """
-    if worker.emergency_call_matcher.is_emergency_number(number):
-        return True
-    is_listed = number.decode("latin-1") in _find_home(worker, user).emergency_numbers
-    return is_listed and not get_number_owner(worker, number, user.domain)
+    return _is_emergency_number(worker, user, _find_home(worker, user), number)
 
 
 def mark_emergency_call(request: ServerRequest, user: User) -> None:
     """Make a request an emergency call if it has an emergency number of its user's country, or one after `*67`."""
-    is_marked = request.worker.emergency_call_matcher.has_emergency_request_uri(request.message)
-    if not is_marked and is_emergency_number_for(request.worker, user, _read_dialled(request, user)):
+    if request.worker.emergency_call_matcher.has_emergency_request_uri(request.message):
+        return
+    home = _find_home(request.worker, user)
+    if _is_emergency_number(request.worker, user, home, _read_dialled(request, home)):
         request.message.has_prefixed_emergency_number = True
 
 
 def is_call_to_free_short_code(request: ServerRequest, user: User) -> bool:
     """Return True for a call to a number such as 988, unless that is a colleague's extension."""
-    dialled, country = _read_dialled(request, user), _find_home(request.worker, user).country
+    home = _find_home(request.worker, user)
+    dialled, country = _read_dialled(request, home), home.country
     number = load_short_codes(country).parse(dialled.decode("latin-1")) if country and dialled.isdigit() else None
     return number is not None and number.is_essential and not get_number_owner(request.worker, dialled, user.domain)
 
@@ -40,6 +40,7 @@ def is_call_to_free_short_code(request: ServerRequest, user: User) -> bool:
 def report_emergency_call(request: ServerRequest, user: User) -> None:
     """Raise the event `emergency_call`."""
     worker, message = request.worker, request.message
+    dialled = _read_dialled(request, _find_home(worker, user))
     worker.log.add_to_event_history(
         HistoryEvent(
             EventKind.EMERGENCY_CALL,
@@ -47,10 +48,16 @@ def report_emergency_call(request: ServerRequest, user: User) -> None:
             user.aor,
             source=request.source.hostport,
             call_id=message.call_id,
-            number=_read_dialled(request, user) or worker.emergency_call_matcher.dialled_number(message.uri),
+            number=dialled or worker.emergency_call_matcher.dialled_number(message.uri),
             account=_find_own_number(worker, user),
         )
     )
+
+
+def _is_emergency_number(worker: WorkerContext, user: User, home: Home, number: bytes) -> bool:
+    if worker.emergency_call_matcher.is_emergency_number(number):
+        return True
+    return number.decode("latin-1") in home.emergency_numbers and not get_number_owner(worker, number, user.domain)
 
 
 def _find_own_number(worker: WorkerContext, user: User) -> bytes:
@@ -63,9 +70,9 @@ def _find_home(worker: WorkerContext, user: User) -> Home:
     return (worker.features.get(Home) or Home()).of(_find_own_number(worker, user).decode("latin-1"))
 
 
-def _read_dialled(request: ServerRequest, user: User) -> bytes:
+def _read_dialled(request: ServerRequest, home: Home) -> bytes:
     """Return the number in the Request-URI without a prefix such as `*67`; b"" for a service URN."""
     if request.message.uri.scheme == b"urn":
         return b""
     text = unescape_user(request.message.uri.user.partition(b";")[0]).removeprefix(b"+").removesuffix(b"#")
-    return _find_home(request.worker, user).split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")
+    return home.split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")

@@ -23,16 +23,16 @@ class ServiceSite(PolicyKit):
         sets = {name: {"members": {name: {"uri": f"sip:{host}"}}} for name, host in gateways.items()}
         service = {"country": country, **service}
         super().__init__(script, domains=[HOME, ACME, GLOBEX], users={}, gateways=sets, service=service)
-        self._hosts = dict(gateways)
+        self.hosts = dict(gateways)
 
     def add(self, user: str, *numbers: str, has_phone: bool = True, **settings) -> str:
         aor = full_name(user)
         self.users.passwords[aor] = "secret"
         self.users.settings[aor] = settings
         self.users.aliases |= {f"sip:{number}@{aor.partition('@')[2]}": f"sip:{aor}" for number in numbers}
-        self._hosts[user] = f"198.51.100.{len(self._hosts)}"
+        self.hosts[user] = f"198.51.100.{len(self.hosts)}"
         if has_phone:
-            self.register(f"sip:{aor}", f"sip:{aor.partition('@')[0]}@{self._hosts[user]}")
+            self.register(f"sip:{aor}", f"sip:{aor.partition('@')[0]}@{self.hosts[user]}")
         return user
 
     def set(self, user: str, **settings) -> None:
@@ -41,16 +41,16 @@ class ServiceSite(PolicyKit):
     def dial(self, user: str, number: str, method: str = "INVITE", **headers: str) -> list[Sent]:
         aor = full_name(user)
         uri = number if ":" in number else f"sip:{quote(number, safe='+*()')}@{aor.partition('@')[2]}"
-        source = f"{self._hosts[user]}:5060"
+        source = f"{self.hosts[user]}:5060"
         return self.request(method, uri, caller=f"sip:{aor}", source=source, password="secret", headers=headers)
 
     def call_in(self, number: str, caller: str = "+12025550177", **headers: str) -> list[Sent]:
-        uri, source = f"sip:{number}@{HOME}", f"{self._hosts['carriers']}:5060"
+        uri, source = f"sip:{number}@{HOME}", f"{self.hosts['carriers']}:5060"
         return self.request("INVITE", uri, caller=f"sip:{caller}@carrier.example", source=source, headers=headers)
 
     def reached(self, sent: list[Sent]) -> str | int:
         """Return the users, and the gateway sets with their numbers, that have got an INVITE; else the last status."""
-        names = {host: name for name, host in self._hosts.items()}
+        names = {host: name for name, host in self.hosts.items()}
         found = []
         for invite in list_invites(sent):
             name = names[invite.to.host.decode()]
