@@ -42,3 +42,9 @@ async def find_colleague(request: sipherd.Request, user: sipherd.User, name: str
     """Return the user of the same tenant who has a name, an extension or a number."""
     found = await request.find_user(name, user.domain)
     return found if found is not None and found.domain == user.domain else None
+
+
+def read_target(user: sipherd.User, setting: str) -> str:
+    """Return the number or the colleague in a setting, or "". A tenant's setting may name the user who inherits it."""
+    name, _, domain = str(getattr(user.settings, setting)).partition("@")
+    return name if name != user.name and domain.lower() in ("", user.domain) else ""

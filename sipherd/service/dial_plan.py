@@ -125,6 +125,9 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
 
     async def park_or_retrieve(self, request: sipherd.Request, caller: sipherd.User | None, slot: str) -> None:
         """Park a transferred call, or connect the caller to the call that is parked in a slot."""
+        if request.is_parallel_forward:
+            request.reply(404)
+            return
         if caller:
             request.change_uri(host=caller.domain)  # the slots of the user's own tenant
         if request.transferred_by or not await request.unpark(slot):

@@ -30,19 +30,25 @@ async def list_members(request: sipherd.Request, group: sipherd.User) -> list[si
 
 
 async def list_phones(request: sipherd.Request, users: list[sipherd.User]) -> list[sipherd.Target]:
-    """Return the registered contacts of some users. Each user's preferred ones ring at once, whatever their q value."""
+    """Return the registered contacts of some users."""
     phones = []
     for user in users:
-        own = await request.lookup_number(build_uri(user.aor))
-        best_q = max((phone.q for phone in own), default=1.0)
-        for phone in own:
-            if phone.q == best_q:
-                phone.q = 1.0
-        phones += own
+        phones += prefer_first(await request.lookup_number(build_uri(user.aor)))
     return phones[:MAX_TARGETS]
 
 
-async def ring_members(request: sipherd.Request, group: sipherd.User, members: list[sipherd.User]) -> str:
+def prefer_first(phones: list[sipherd.Target]) -> list[sipherd.Target]:
+    """Give a user's preferred phones the highest q value, so that they do not wait for other targets."""
+    best_q = max((phone.q for phone in phones), default=1.0)
+    for phone in phones:
+        if phone.q == best_q:
+            phone.q = 1.0
+    return phones
+
+
+async def ring_members(
+    request: sipherd.Request, group: sipherd.User, members: list[sipherd.User], mobiles: dict[str, sipherd.Target]
+) -> str:
     """Ring a group's members, all at once or in turn. Return why none has answered (RFC 5806), or "" if one has.
 
     A member who declines or redirects the call does so only for that member's own phones.
@@ -50,8 +56,8 @@ async def ring_members(request: sipherd.Request, group: sipherd.User, members: l
     turns = [[member] for member in members] if group.settings.hunt else [members]
     reasons = set()
     for users in turns:
-        if phones := await list_phones(request, users):
-            result = await request.relay(phones, timeout=group.settings.ring_seconds, continue_on_6xx=True)
+        if targets := await list_phones(request, users) + [mobiles[user.aor] for user in users if user.aor in mobiles]:
+            result = await request.relay(targets, timeout=group.settings.ring_seconds, continue_on_6xx=True)
             if result.ok or request.cancelled:
                 return ""
             reasons.add(find_reason(result))

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
 import sipherd
-from sipherd.service.base import build_uri
+from sipherd.service.base import build_uri, read_target
+from sipherd.service.callers import Callers
 from sipherd.service.emergency import EmergencyCalls
-from sipherd.service.groups import MAX_TARGETS, find_reason, list_members, list_phones, ring_members
+from sipherd.service.groups import MAX_TARGETS, find_reason, list_members, list_phones, prefer_first, ring_members
 from sipherd.service.opening_hours import is_within_hours
 from sipherd.service.user_settings import UserSettings
 from sipherd.service.voicemail import Voicemail
@@ -22,7 +22,7 @@ _FORWARD_BY_REASON: Final = {
 }
 
 
-class IncomingCalls(Voicemail, EmergencyCalls):
+class IncomingCalls(Callers, Voicemail, EmergencyCalls):
     """The steps of a call or a message to a user."""
 
     async def call_user(
@@ -43,7 +43,7 @@ class IncomingCalls(Voicemail, EmergencyCalls):
             await request.relay(await request.lookup_number())
         elif settings.reject_anonymous and request.is_anonymous:
             request.reply(433)
-        elif settings.forward_always and _read_target(callee, "forward_always"):
+        elif settings.forward_always and read_target(callee, "forward_always"):
             await self.divert(request, callee, "unconditional")
         elif settings.do_not_disturb:
             await self.divert(request, callee, "do-not-disturb")
@@ -56,13 +56,15 @@ class IncomingCalls(Voicemail, EmergencyCalls):
             await self.divert(request, callee, reason)
 
     async def ring(self, request: sipherd.Request, callee: sipherd.User) -> str:
-        """Ring a user's phones. Return why they have not answered (RFC 5806), or "" if nothing is left to do."""
+        """Ring a user's phones and mobile. Return why none has answered (RFC 5806), or "" if nothing is left to do."""
         settings: UserSettings = callee.settings
-        has_next_step = (
-            settings.forward_no_answer or settings.forward_unreachable or self.has_gateways(request, "voicemail")
-        )
+        has_forward = settings.forward_no_answer or settings.forward_unreachable
+        has_next_step = has_forward or self.has_gateways(request, "voicemail")
         timeout = settings.ring_seconds if has_next_step or "ring_seconds" in settings.model_fields_set else None
-        result = await request.relay(await request.lookup_number(), timeout=timeout)
+        targets = await request.lookup_number()
+        if settings.mobile:
+            targets = [*prefer_first(targets), *(await self.find_mobiles(request, [callee])).values()]
+        result = await request.relay(targets, timeout=timeout)
         if result.ok or request.cancelled:
             return ""
         is_wrong_extension = result.response and result.status in (403, 404, 484) and request.uri.user != callee.name
@@ -76,7 +78,7 @@ class IncomingCalls(Voicemail, EmergencyCalls):
             for member in await list_members(request, group)
             if not member.settings.do_not_disturb and (colleague is None or member.aor != colleague.aor)
         ]
-        return await ring_members(request, group, members)
+        return await ring_members(request, group, members, await self.find_mobiles(request, members))
 
     async def ring_for_callback(
         self, request: sipherd.Request, callee: sipherd.User | None, callers: list[str]
@@ -93,8 +95,11 @@ class IncomingCalls(Voicemail, EmergencyCalls):
 
     async def divert(self, request: sipherd.Request, callee: sipherd.User, reason: str) -> None:
         """Forward a call to the number that the user has set for a reason. Voicemail takes what is left."""
+        if request.is_parallel_forward:  # this user is another's `mobile`, and must not take the call from that user
+            request.reply(480)
+            return
         setting = _FORWARD_BY_REASON.get(reason)
-        target = _read_target(callee, setting) if setting else ""
+        target = read_target(callee, setting) if setting else ""
         if not (target and (await request.forward(target, by=callee, reason=reason)).ok):
             await self.call_voicemail(request, callee, reason)
 
@@ -102,33 +107,3 @@ class IncomingCalls(Voicemail, EmergencyCalls):
         """Return True during a user's opening hours."""
         settings: UserSettings = callee.settings
         return not settings.has_opening_hours or is_within_hours(request.now(settings.time_zone or self.zone), settings)
-
-    async def is_blocked(self, request: sipherd.Request, callee: sipherd.User) -> bool:
-        """Return True if the asserted or the presented number of the caller is in the callee's `blocked_callers`."""
-        uris = [request.from_uri]
-        for value in request.headers.get_all("P-Asserted-Identity", split=True):
-            with suppress(ValueError):
-                uris.append(sipherd.NameAddr(value).uri)
-        numbers = [await self._find_caller_number(request, uri, callee) for uri in uris]
-        return any(
-            number.startswith(blocked[:-1]) if blocked.endswith("*") else number == blocked
-            for number in numbers
-            for blocked in callee.settings.blocked_callers
-        )
-
-    async def _find_caller_number(self, request: sipherd.Request, uri: sipherd.Uri, callee: sipherd.User) -> str:
-        """Return the public number that a caller's URI stands for, or "". Only a relay replaces extensions."""
-        number = sipherd.parse_number(uri.user, self.home, from_carrier=True)
-        if (
-            not request.gateway
-            and not uri.user.startswith("+")
-            and (user := await request.find_user(uri.user, uri.host))
-        ):
-            return "" if user.domain == callee.domain else user.number
-        return "" if number is None else number.e164
-
-
-def _read_target(user: sipherd.User, setting: str) -> str:
-    """Return the number or the colleague in a setting, or "". A tenant's setting may name the user who inherits it."""
-    name, _, domain = str(getattr(user.settings, setting)).partition("@")
-    return name if name != user.name and domain.lower() in ("", user.domain) else ""

@@ -52,6 +52,7 @@ class UserSettings(BaseModel, frozen=True):
     forward_no_answer: str = ""
     forward_unreachable: str = ""
     forward_closed: str = ""
+    mobile: str = ""
     ring_seconds: int = Field(25, ge=5, le=120)
     do_not_disturb: bool = False
     reject_anonymous: bool = False
@@ -68,7 +69,9 @@ class UserSettings(BaseModel, frozen=True):
     daily_cents: int = Field(2000, ge=0)
     location: str = ""
 
-    @field_validator("forward_always", "forward_busy", "forward_no_answer", "forward_unreachable", "forward_closed")
+    @field_validator(
+        "forward_always", "forward_busy", "forward_no_answer", "forward_unreachable", "forward_closed", "mobile"
+    )
     @classmethod
     def _validate_target(cls, text: str) -> str:
         """Return a public number in E.164 format, a short code, an extension, or a colleague's AoR."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 from contextlib import ExitStack
+from functools import partial
 from urllib.parse import quote
 
 import pytest
 
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import DOMAIN, PROJECT_ROOT, Sipherd, wait_for
+from loadtests.nodes.tutorial import read_code_blocks
 from loadtests.phones.baresip import Baresip, wait_for_two_way_audio
 from loadtests.phones.party import AutoReplyUserAgent, SharedUdpTransport
 from tests.support.servers.webhook_receiver import SECRET, receiving_events
@@ -19,12 +21,19 @@ pytestmark = [pytest.mark.ours, pytest.mark.slow]
 
 CARRIER_HOST, PASSWORD = "127.0.0.2", "correct-horse"
 PAGE = (PROJECT_ROOT / "docs/service.md").read_text()
+EVENT_HANDLER = """
+import sipherd
+
+@sipherd.on_event("emergency_call")
+async def alert(server, event):
+    server.log("alert", dialled=event.data["number"])
+"""
 
 
 class Provider:
-    """A server without a policy file, with one carrier and a webhook."""
+    """A server with one carrier and a webhook."""
 
-    def __init__(self, stack, directory, country, numbers):
+    def __init__(self, stack, directory, country, numbers, policy=""):
         self._stack, self._directory = stack, directory
         port, webhook_port = find_free_port(), find_free_port()
         stack.callback((transport := SharedUdpTransport(("127.0.0.1", port), CARRIER_HOST)).close)
@@ -41,14 +50,21 @@ class Provider:
             secret = "{SECRET}"
             events = ["emergency_call"]
         """
+        if policy:
+            (directory / "routing.py").write_text(policy)
+            settings += '[routing]\nscript = "routing.py"\n'
         self.server = Sipherd(directory, port, udp_worker_count=1, capacity=100, settings=settings)
         self.run("db create")
         stack.enter_context(self.server)
+        stack.callback(self._check_log)
 
-    def run(self, command, stdin_text=f"{PASSWORD}\n", status=0):
+    def _check_log(self):
+        assert "Traceback" not in self.server.log, self.server.log
+
+    def run(self, command, stdin_text=f"{PASSWORD}\n"):
         arguments = *shlex.split(command), "-c", str(self.server.config_path)
         result = self.server.run_command(*arguments, stdin_text=stdin_text)
-        assert result.returncode == status, result
+        assert result.returncode == 0, result
         return result.stdout + result.stderr
 
     def add_phones(self, *users, domain=DOMAIN):
@@ -102,8 +118,7 @@ def talk(caller, number, callee, others=()):
 @pytest.fixture
 def start(tmp_path):
     with ExitStack() as stack:
-        yield lambda country, numbers: Provider(stack, tmp_path, country, numbers)
-    assert not [path for path in tmp_path.glob("*.log") if "Traceback" in path.read_text()]
+        yield partial(Provider, stack, tmp_path)
 
 
 def test_provider_in_the_us(start):
@@ -139,7 +154,10 @@ def test_provider_in_the_uk(start):
     assert rejection(manchester, "*26") == "603 Setting Stored"
     assert rejection(london, "01614960100") == "486 Busy Here"
     assert rejection(manchester, "*26*0") == "603 Setting Stored"
+    provider.run(f"user set {manchester.user} mobile=07400123999")
+    provider.carrier.auto_reply_status = 180
     assert talk(london, "01614960100", manchester) == london.user
+    provider.carrier.expect("CANCEL", "sip:+447400123999@")
 
 
 def test_business_of_the_manual(start):
@@ -161,3 +179,11 @@ def test_business_of_the_manual(start):
     bob.command("hangup")
     bob.wait_event("CALL_CLOSED")
     assert talk(customer, "5550200", bob, others=[ann]) == customer.user, "the callback is not forwarded"
+
+
+def test_policy_of_the_manual_adds_a_setting_and_gets_the_event(start):
+    provider = start("FR", "+3319900", read_code_blocks("python", "service.md")[0] + EVENT_HANDLER)
+    (phone,) = provider.add_lines("+33199001234")
+    provider.run(f"user set {phone.user} gold=true")
+    assert provider.call_out(phone, "15") == ("15", phone.user)
+    wait_for(lambda: re.search("alert.* dialled=15", provider.server.log))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import sipherd
 from tests.support.features.service_site import ACME, GLOBEX, ServiceSite, address_in, list_invites
 
 ANN, BEN, CAT, SALES = f"100@{ACME}", f"20001@{ACME}", f"7654321@{ACME}", f"500@{ACME}"
@@ -164,3 +165,25 @@ def test_users_inherit_the_tenants_hours_and_barring(site):
     site.set_time("2027-01-04T17:00")
     assert site.reached(site.call_in(MAIN_NUMBER)) == f"{ANN}, {BEN}"
     assert [site.reached(site.dial(user, "18765550123")) for user in (ANN, RIVAL)] == [403, "carriers +18765550123"]
+
+
+def test_hunt_group_reaches_its_last_member(site):
+    members = [site.add(f"{600 + index}@{ACME}") for index in range(30)]
+    for member in members:
+        for port in (5062, 5064):
+            site.register(f"sip:{member}", f"sip:other@{site.hosts[member]}:{port}")
+    site.set(SALES, hunt=True, members=[member.partition("@")[0] for member in members])
+    sent = site.call_in(MAIN_NUMBER)
+    for member in members:
+        assert site.reached(sent) == ", ".join([member] * 3)
+        sent = [each for invite in list_invites(sent) for each in site.answer(invite, 486)]
+    assert site.reached(sent) == "voicemail 500"
+
+
+def test_emergency_call_is_connected_if_its_caller_cannot_be_noted(site, monkeypatch):
+    def fail(*_, **__):
+        raise sipherd.TableError("full")
+
+    monkeypatch.setattr(sipherd.Table, "set", fail)
+    assert site.reached(site.dial(ANN, "911")) == "carriers 911"
+    assert "cannot be noted" in site.log[-1]

@@ -89,7 +89,7 @@ def test_incoming_call_shows_lines_destinations_and_invite(node, explain):
     assert status == 0
     before, after = text.split("If destination 1 fails:")
     assert f"Result: forwarded to {BOB}@example.com" in before
-    assert "await request.relay(await request.lookup_number(), timeout=" in before
+    assert "await request.relay(targets, timeout=" in before
     assert 'await request.relay_to("voicemail")' in after
     assert f"2. box  sip:{BOB}@127.0.7.20:{node.port}  (set voicemail)" in after
     assert f"INVITE sip:{BOB}@{PHONE_HOSTS[BOB]}:{node.port} SIP/2.0" in after
