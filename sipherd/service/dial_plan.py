@@ -10,6 +10,7 @@ from sipherd.service.base import find_colleague
 from sipherd.service.incoming import IncomingCalls
 from sipherd.service.outgoing import OutgoingCalls
 from sipherd.service.star_codes import StarCodes
+from sipherd.service.trunks import is_over_call_rate, restore_plus
 from sipherd.service.user_settings import UserSettings
 from sipherd.service.voicemail import is_voicemail_code
 
@@ -42,10 +43,13 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
             if caller is None:
                 return
         self.prepare(request)
+        dialled = _read_dialled(request)
         if caller and request.method == "INVITE" and request.is_emergency:
             await self.call_emergency_centre(request, caller)
+        elif caller and caller.settings.calls_per_second and is_over_call_rate(request, caller, dialled, self.home):
+            request.reply(503, "Too many calls per second")  # Retry-After would hold back the PBX's emergency calls
         else:
-            await self.route(request, caller, _read_dialled(request))
+            await self.route(request, caller, dialled)
 
     def prepare(self, request: sipherd.Request) -> None:
         """Set up what every call needs, wherever it goes."""
@@ -65,7 +69,7 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
         elif caller is None:
             await self._route_number(request, None, dialled, home)
         elif is_call and is_voicemail_code(dialled, home):
-            await self.call_own_mailbox(request)
+            await self.call_own_mailbox(request, caller)
         else:
             await self._route_from_user(request, caller, dialled, home)
 
@@ -80,6 +84,8 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
         if (caller.settings.withhold_number if withholds is None else withholds) and not request.transferred_by:
             request.headers["Privacy"] = "id"
             request.screen_caller_id()
+        if caller.settings.number_format == "digits":
+            number = restore_plus(number, home)
         await self._route_number(request, caller, number, home)
 
     async def _route_number(

@@ -33,7 +33,9 @@ async def list_phones(request: sipherd.Request, users: list[sipherd.User]) -> li
     """Return the registered contacts of some users."""
     phones = []
     for user in users:
-        phones += prefer_first(await request.lookup_number(build_uri(user.aor)))
+        phones += prefer_first(
+            await request.lookup_number(build_uri(user.aor), number_format=user.settings.number_format)
+        )
     return phones[:MAX_TARGETS]
 
 

@@ -40,7 +40,7 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
         elif settings.blocked_callers and await self.is_blocked(request, callee):
             request.reply(603)
         elif not is_call:
-            await request.relay(await request.lookup_number())
+            await request.relay(await request.lookup_number(number_format=settings.number_format))
         elif settings.reject_anonymous and request.is_anonymous:
             request.reply(433)
         elif settings.forward_always and read_target(callee, "forward_always"):
@@ -61,7 +61,7 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
         has_forward = settings.forward_no_answer or settings.forward_unreachable
         has_next_step = has_forward or self.has_gateways(request, "voicemail")
         timeout = settings.ring_seconds if has_next_step or "ring_seconds" in settings.model_fields_set else None
-        targets = await request.lookup_number()
+        targets = await request.lookup_number(number_format=settings.number_format)
         if settings.mobile:
             targets = [*prefer_first(targets), *(await self.find_mobiles(request, [callee])).values()]
         result = await request.relay(targets, timeout=timeout)
@@ -85,7 +85,7 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
     ) -> None:
         """Ring every phone that an emergency centre may want, whatever the settings say, and divert nothing."""
         users = [] if callee is None else await list_members(request, callee)
-        phones = [] if callee is None else await request.lookup_number()
+        phones = [] if callee is None else await request.lookup_number(number_format=callee.settings.number_format)
         for aor in callers:
             phones += [] if any(aor == user.aor for user in users) else request.lookup(build_uri(aor))
         phones += await list_phones(request, users[1:])

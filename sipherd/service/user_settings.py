@@ -66,6 +66,8 @@ class UserSettings(BaseModel, frozen=True):
     barred: tuple[sipherd.NumberClass, ...] = ()
     allowed: tuple[Literal["premium", "satellite", "personal", "unknown"], ...] = ()
     call_limit: int = Field(2, ge=0)
+    calls_per_second: int = Field(0, ge=0)
+    number_format: Literal["", "plus", "digits", "national"] = ""
     daily_cents: int = Field(2000, ge=0)
     location: str = ""
 

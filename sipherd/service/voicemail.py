@@ -31,11 +31,12 @@ class Voicemail(ServiceBase):
             dialog.set_variable("price", None)  # that of a failed forward
         await request.relay_to("voicemail")
 
-    async def call_own_mailbox(self, request: sipherd.Request) -> None:
+    async def call_own_mailbox(self, request: sipherd.Request, user: sipherd.User) -> None:
         """Connect a user to the voicemail server, which plays the messages of the user in P-Asserted-Identity."""
         if request.transferred_by or not self.has_gateways(request, "voicemail"):  # a forwarded caller is not the user
             request.reply(404)
         else:
+            request.screen_caller_id(user.name)  # not an alias, nor a caller whom the user's PBX forwards
             request.change_uri(user=VOICEMAIL_CODE)
             await request.relay_to("voicemail")
 
@@ -46,7 +47,8 @@ class Voicemail(ServiceBase):
                 request.reply(489)
         elif user := await request.authorize():
             if request.is_for_us and self._names_own_mailbox(request, user):
-                request.screen_caller_id()
+                request.screen_caller_id(user.name)
+                request.change_from(user=quote(user.name, safe="+"), host=user.domain)
                 request.change_uri(user=quote(user.name, safe="+"))
                 request.change_to(user=quote(user.name, safe="+"), host=user.domain)
                 await request.relay_to("voicemail")
