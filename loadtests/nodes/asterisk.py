@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import shutil
 import socket
+import sqlite3
 import subprocess
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -23,8 +24,8 @@ touch "$1/installed"
 """
 # Loading all modules would also start chan_sip and other listeners.
 _MODULE_PATTERNS: Final = (
-    *("res_pj*", "res_sorcery_[acm]*", "res_rtp_asterisk", "res_timing_timerfd", "res_security_log", "res_[as][dm]?i"),
-    *("chan_pjsip", "pbx_config", "bridge_*", "app_dial", "app_verbose", "app_voicemail", "func_callerid"),
+    *("res_pj*", "res_sorcery_[acm]*", "res_rtp_asterisk", "res_timing_timerfd", "res_security_log"),
+    *("chan_pjsip", "pbx_config", "bridge_*", "app_dial", "app_verbose", "func_callerid"),
     *("codec_?law", "codec_gsm", "format_gsm", "format_wav"),
 )
 
@@ -36,7 +37,10 @@ def install_asterisk(chroot: Path) -> str:
 
 
 class Asterisk:
-    """Context manager for an Asterisk with these configuration files, by name."""
+    """Context manager for an Asterisk with these configuration files, by name.
+
+    Its directory takes the place of /var/lib/asterisk in them. Each NAME.sql creates the database NAME.sqlite3.
+    """
 
     def __init__(self, chroot: Path, files: dict[str, str]) -> None:
         self.directory = Path(tempfile.mkdtemp(dir=chroot / "tmp"))
@@ -50,7 +54,10 @@ class Asterisk:
             "rtp.conf": "[general]\nrtpstart = 10000\nrtpend = 20000\n",
         }
         for name, text in (own_files | files).items():
-            (self.directory / name).write_text(text)
+            (self.directory / name).write_text(text.replace("/var/lib/asterisk", str(inside)))
+            if name.endswith(".sql"):
+                with closing(sqlite3.connect(self.directory / Path(name).with_suffix(".sqlite3"))) as database:
+                    database.executescript(text)
         self._command = ["chroot", str(chroot), "asterisk", "-fq", "-C", f"{inside}/asterisk.conf"]
 
     def __enter__(self) -> Self:

@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from loadtests.nodes.servers import PROJECT_ROOT
+from loadtests.nodes.tutorial import edit_step, service_section, tutorial_policy
 
 HEADING_BY_ROLE: Final = {
     "edge": "Behind the edge",
@@ -19,6 +20,8 @@ HIDING_MODES: Final = ("visible", "hidden", "b2bua")
 PASSWORD: Final = "replace-me"
 EXTENSIONS: Final = ("101", "102", "103", "104")
 ACCOUNT, DID, FORWARDED_DID = "+4930555200", "+4930555201", "+4930555202"
+# Both tenants of the voicemail set-up have this extension. That of the other tenant has a public number.
+SHARED_EXTENSION, OTHER_DOMAIN, OTHER_NUMBER = "100", "example.net", "+4930555300"
 LANDLINE, MOBILE = "+4940123456", "+4915112345678"
 
 # Each variant replaces these texts, in whichever files have them.
@@ -81,7 +84,7 @@ def read_files(role: str) -> dict[str, str]:
 
 def build_files(set_up: SetUp) -> dict[str, str]:
     """Return the files of a set-up. For each call, its policy reads in a table whether to anchor and to hide."""
-    files = read_files(set_up.role)
+    files = _read_voicemail_files() if set_up.role == "voicemail" else read_files(set_up.role)
     for name in files:
         for old, new in VARIANTS[set_up.variant].items():
             files[name] = files[name].replace(old, new)
@@ -95,6 +98,14 @@ def build_files(set_up: SetUp) -> dict[str, str]:
         files["pjsip.conf"] = _with_trunk_transport(files["pjsip.conf"], set_up.transport) + _local_phone(EXTENSIONS[0])
         files["extensions.conf"] += f"exten => 666,1,Set(CALLERID(num)={LANDLINE})\n same => n,Goto({MOBILE},2)\n"
     return files
+
+
+def _read_voicemail_files() -> dict[str, str]:
+    """Return the shipped files, and those of a service whose policy spells out the step that anchors the media."""
+    files = {path.name: path.read_text() for path in (PROJECT_ROOT / "conf/voicemail").iterdir()}
+    settings = read_files("voicemail")["sipherd.toml"].replace('["example.com"]', f'["example.com", "{OTHER_DOMAIN}"]')
+    settings += f'{service_section()}[gateways.carriers.members]\nnorth = {{ uri = "sip:203.0.113.1" }}\n'
+    return files | {"sipherd.toml": settings, "routing.py": edit_step(tutorial_policy(), "prepare")}
 
 
 def build_carrier_files() -> dict[str, str]:

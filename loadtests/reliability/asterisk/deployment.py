@@ -51,7 +51,7 @@ class _Pair(ActiveStandbyPair):
             node.config_path.write_text(self._build_config(node))
             (node.directory / "routing.py").write_text(self.files["routing.py"])
             generate_certificate(node.directory)
-            _create_users(node)
+            _create_users(node, configuration.OTHER_DOMAIN in self.files["sipherd.toml"])
 
     def _build_config(self, node: HighAvailabilityNode) -> str:
         own, peer = node.node_number, 3 - node.node_number
@@ -64,15 +64,20 @@ class _Pair(ActiveStandbyPair):
         )
 
 
-def _create_users(node: HighAvailabilityNode) -> None:
+def _create_users(node: HighAvailabilityNode, has_tenants: bool) -> None:
     create_tables(node.database_url)
     users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in (*EXTENSIONS, ACCOUNT)]
+    aliases = [(number, DOMAIN, ACCOUNT, DOMAIN) for number in (configuration.DID, configuration.FORWARDED_DID)]
+    if has_tenants:
+        extension, other = configuration.SHARED_EXTENSION, configuration.OTHER_DOMAIN
+        users += [build_password_update(extension, domain, domain, PASSWORD, False) for domain in (DOMAIN, other)]
+        aliases.append((configuration.OTHER_NUMBER, other, extension, other))
     run_in_db_transaction(node.database_url, lambda db: [each.value for each in write_users(db, users, False)])
     with closing(sqlite3.connect(node.runtime_dir / "sipherd.db")) as database, database:
         database.execute("UPDATE subscriber SET pbx = 1 WHERE username = ?", [ACCOUNT])
         database.executemany(
             "INSERT INTO dbaliases (alias_username, alias_domain, username, domain) VALUES (?, ?, ?, ?)",
-            [(number, DOMAIN, ACCOUNT, DOMAIN) for number in (configuration.DID, configuration.FORWARDED_DID)],
+            aliases,
         )
 
 
@@ -94,10 +99,10 @@ class Deployment:
         stack.enter_context(self.network.enter_namespace(_OFFICE))
         self._start_phones()
 
-    def desk_phone(self, user: str = EXTENSIONS[2]) -> DeskPhone:
+    def desk_phone(self, user: str = EXTENSIONS[2], domain: str = DOMAIN) -> DeskPhone:
         """Return a new desk phone behind the NAT."""
         transport = self.set_up.transport
-        return DeskPhone(user, PASSWORD, _PRIVATE_IP, (VIRTUAL_IP, PORT_BY_TRANSPORT[transport]), transport)
+        return DeskPhone(user, PASSWORD, _PRIVATE_IP, (VIRTUAL_IP, PORT_BY_TRANSPORT[transport]), transport, domain)
 
     def _add_addresses(self) -> None:
         run_ip = self.network.run_ip_command
@@ -140,18 +145,26 @@ class Deployment:
             subscribers = dict.fromkeys((configuration.LANDLINE, configuration.MOBILE), _CARRIER_IP)
             servers, transport = {EXTENSIONS[0]: _CUSTOMER_IP, **subscribers}, "udp"
         for (user, server), tone in zip(servers.items(), _TONES_HZ, strict=False):
-            phone = Baresip(
-                self.directory / user,
-                user,
-                PORT_BY_TRANSPORT[transport],
-                local=_PRIVATE_IP,
-                tone=tone,
-                password=PASSWORD,
-                transport=transport,
-                server_host=server,
-                # When Asterisk changes bridges, RTP sequence numbers may jump back. The buffer would drop the rest.
-                has_jitter_buffer=False,
-            )
-            self._stack.callback(phone.stop)
-            phone.wait_registered()
-            self.phones.append(phone)
+            self.phones.append(self._start_softphone(user, DOMAIN, server, transport, tone))
+
+    def start_softphone(self, user: str, domain: str) -> Baresip:
+        """Return a further softphone, which stays registered until the set-up ends."""
+        return self._start_softphone(user, domain, VIRTUAL_IP, self.set_up.transport, _TONES_HZ[-1])
+
+    def _start_softphone(self, user: str, domain: str, server: str, transport: str, tone: float) -> Baresip:
+        phone = Baresip(
+            self.directory / f"{user}@{domain}",
+            user,
+            PORT_BY_TRANSPORT[transport],
+            local=_PRIVATE_IP,
+            tone=tone,
+            password=PASSWORD,
+            transport=transport,
+            server_host=server,
+            domain=domain,
+            # When Asterisk changes bridges, RTP sequence numbers may jump back. The buffer would drop the rest.
+            has_jitter_buffer=False,
+        )
+        self._stack.callback(phone.stop)
+        phone.wait_registered()
+        return phone

@@ -21,13 +21,15 @@ from proxy.sip.sdp import parse_sdp
 class DeskPhone(AutoReplyUserAgent):
     """Context manager for a phone that rings for a new call, and echoes RTP."""
 
-    def __init__(self, user: str, password: str, host: str, server: tuple[str, int], transport: str) -> None:
+    def __init__(
+        self, user: str, password: str, host: str, server: tuple[str, int], transport: str, domain: str
+    ) -> None:
         if transport == "udp":
             shared_transport = SharedUdpTransport(server, host)
         else:
             tls_context = insecure_tls_context() if transport == "tls" else None
             shared_transport = SharedStreamTransport(host, tls_context, server)
-        super().__init__(user, shared_transport, auto_reply_status=180)
+        super().__init__(user, shared_transport, domain, auto_reply_status=180)
         shared_transport.party_by_user[""] = self
         self.credentials, self.push_parameters, self.direction = Credentials(user, password), "", "sendrecv"
         self._registration = self.new_registration()

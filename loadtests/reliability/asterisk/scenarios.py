@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from loadtests.nodes.servers import DOMAIN, wait_for, wait_until
-from loadtests.phones.baresip import tone_share
+from loadtests.phones.baresip import Baresip, tone_share
 from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.phones.simple_agent import format_refer_to, format_replaces
-from loadtests.reliability.asterisk.configuration import ACCOUNT, DID, EXTENSIONS, FORWARDED_DID, LANDLINE
+from loadtests.reliability.asterisk.configuration import (
+    ACCOUNT,
+    DID,
+    EXTENSIONS,
+    FORWARDED_DID,
+    LANDLINE,
+    OTHER_DOMAIN,
+    OTHER_NUMBER,
+    SHARED_EXTENSION,
+)
 from loadtests.reliability.asterisk.deployment import NAT_IP, Deployment
 from loadtests.reliability.asterisk.desk_phone import DeskPhone
 from loadtests.reliability.asterisk.steps import (
@@ -25,6 +36,8 @@ from loadtests.reliability.asterisk.steps import (
 from loadtests.reliability.ledger.agent import Leg
 
 Scenario = Callable[[Deployment], None]
+
+_PROMPTS_S: Final = 40.0  # longer than a greeting or a menu of the voicemail server
 
 # -- calls between extensions ------------------------------------------------------------------------------------------
 
@@ -129,12 +142,14 @@ def busy_lamp(site: Deployment) -> None:
         unsubscribe()
 
 
-def _subscribe_and_refresh(desk: DeskPhone, number: str, event: str, body_type: str) -> Callable[[], object]:
-    """Subscribe and refresh at once; return a function that ends the subscription."""
+def _subscribe_and_refresh(
+    desk: DeskPhone, number: str, event: str, body_type: str, state: str = ""
+) -> Callable[[], object]:
+    """Subscribe and refresh at once, and expect `state` in both NOTIFYs. Return a function that unsubscribes."""
     dialog, headers = desk.new_dialog(number), f"Event: {event}\r\nAccept: application/{body_type}\r\n"
     for _ in range(2):
         assert (response := desk.request(dialog, "SUBSCRIBE", headers + "Expires: 600\r\n")).status == 200, response
-        desk.take("NOTIFY")
+        desk.take("NOTIFY", state)
     return lambda: desk.request(dialog, "SUBSCRIBE", headers + "Expires: 0\r\n")
 
 
@@ -207,20 +222,81 @@ def _check_caller_id(site: Deployment, caller: str, diverter: str = "") -> None:
 
 def leave_message(site: Deployment) -> None:
     """A rejected call is recorded in the callee's mailbox, whose refreshed subscription reports it."""
-    caller = site.phones[0]
     with site.desk_phone() as desk:
-        mailbox = site.asterisks[0].directory / "voicemail/default" / desk.user
-        count = len(list(mailbox.glob("INBOX/*.wav")))
+        count = len(list(_find_mailbox(site, desk).glob("INBOX/*.wav")))
         desk.register()
-        unsubscribe = _subscribe_and_refresh(desk, desk.user, "message-summary", "simple-message-summary")
-        dial(caller, desk.user)
+        unsubscribe = _subscribe_to_mwi(desk, desk.user)
+        dial(site.phones[0], desk.user)
         desk.respond_to_call(486)
-        caller.wait_event("CALL_ESTABLISHED")
-        wait_for(lambda: any(path.stat().st_size > 20_000 for path in mailbox.glob("tmp/*.wav")))
-        caller.command("hangup")
+        _record_message(site.phones[0], _find_mailbox(site, desk))
         desk.take("NOTIFY", f"Voice-Message: {count + 1}/")
         unsubscribe()
-    assert tone_share(max(mailbox.glob("INBOX/*.wav")), caller.tone)[1] > 0.8, "the message lacks the caller's tone"
+    message = max(_find_mailbox(site, desk).glob("INBOX/*.wav"))
+    assert tone_share(message, site.phones[0].tone)[1] > 0.8, "the message lacks the caller's tone"
+
+
+def keep_tenants_apart(site: Deployment) -> None:
+    """Two tenants have an extension 100. Only the one that was called gets MWI, and hears the message."""
+    caller = site.phones[0]
+    with site.desk_phone(SHARED_EXTENSION, OTHER_DOMAIN) as called, site.desk_phone(SHARED_EXTENSION) as namesake:
+        subscriptions = [_subscribe_to_mwi(called, "*97"), _subscribe_to_mwi(namesake, namesake.user)]
+        dial(caller, OTHER_NUMBER)
+        _record_message(caller, _find_mailbox(site, called))
+        called.take("NOTIFY", "Voice-Message: 1/")
+        subscriptions.append(_subscribe_to_mwi(namesake, namesake.user, "Voice-Message: 0/"))
+        assert not namesake.received_requests("NOTIFY", "Messages-Waiting: yes")
+        for unsubscribe in subscriptions:
+            unsubscribe()
+    phone = _open_mailbox(site, DOMAIN, "vm-no")
+    phone.command("hangup")
+    phone = _open_mailbox(site, OTHER_DOMAIN, "digits/1")
+    phone.command("sndcode", "1")
+    assert wait_until(lambda: phone.has_received_tone(caller.tone), _PROMPTS_S, 1), "the message was not played"
+    phone.command("hangup")
+
+
+def confirm_star_code(site: Deployment) -> None:
+    """Asterisk confirms the codes for do not disturb and hangs up. Between them, calls go to the mailbox."""
+    caller, user = site.phones[:2]
+    _dial_star_code(site, user, "*26")
+    _wait_for_prompt(site, partial(dial, caller, user.user), "vm-isonphone")
+    caller.command("hangup")
+    _dial_star_code(site, user, "*26*0")
+    plain_call(site)
+
+
+def _dial_star_code(site: Deployment, phone: Baresip, code: str) -> None:
+    _wait_for_prompt(site, partial(dial, phone, code), "auth-thankyou")
+    phone.wait_event("CALL_CLOSED")
+    assert tone_share(phone.recording(), 0)[0] > 0.2, "the confirmation was not heard"
+
+
+def _subscribe_to_mwi(desk: DeskPhone, number: str, state: str = "") -> Callable[[], object]:
+    return _subscribe_and_refresh(desk, number, "message-summary", "simple-message-summary", state)
+
+
+def _find_mailbox(site: Deployment, owner: DeskPhone) -> Path:
+    return site.asterisks[0].directory / "voicemail" / owner.domain / owner.user
+
+
+def _record_message(caller: Baresip, mailbox: Path) -> None:
+    """Let a caller who is reaching a mailbox talk for two seconds after the greeting."""
+    caller.wait_event("CALL_ESTABLISHED")
+    wait_for(lambda: any(path.stat().st_size > 32_000 for path in mailbox.glob("tmp/*.wav")), _PROMPTS_S)
+    caller.command("hangup")
+
+
+def _open_mailbox(site: Deployment, domain: str, prompt_for_count: str) -> Baresip:
+    """Dial the mailbox code from a tenant's extension 100, and wait until it is told its number of messages."""
+    phone = site.start_softphone(SHARED_EXTENSION, domain)
+    _wait_for_prompt(site, partial(dial, phone, "*97"), prompt_for_count)
+    return phone
+
+
+def _wait_for_prompt(site: Deployment, action: Callable[[], None], name: str) -> None:
+    start = len(site.asterisks[0].log)
+    action()
+    assert wait_until(lambda: f"Playing '{name}." in site.asterisks[0].log[start:], _PROMPTS_S, 0.2), f"no {name}"
 
 
 def call_mailbox(site: Deployment) -> None:
@@ -299,6 +375,8 @@ def list_final_scenarios(site: Deployment) -> list[Scenario]:
     """Return the scenarios that run once, after the calls."""
     role, _, transport = site.set_up
     scenarios: list[Scenario] = [busy_lamp, drain, wrong_password] if role == "edge" else []
+    if role == "voicemail":
+        scenarios += [keep_tenants_apart, confirm_star_code]
     if site.set_up == ("voicemail", "direct_media", "tcp"):  # once, because it is slow
         scenarios.append(outlast_session_timer)
     if transport == "udp":

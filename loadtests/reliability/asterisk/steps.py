@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from loadtests.nodes.servers import DOMAIN, wait_until
+from loadtests.nodes.servers import wait_until
 from loadtests.phones.baresip import Baresip
 from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.reliability.asterisk.deployment import Deployment
@@ -16,7 +16,7 @@ def dial(caller: Baresip, number: str) -> None:
     """Start a call, and forget the events of earlier ones."""
     caller.command("listcalls")  # its response follows all pending events
     caller.events.clear()
-    caller.command("dial", f"sip:{number}@{DOMAIN}")
+    caller.command("dial", f"sip:{number}@{caller.domain}")
 
 
 def accept(callee: Baresip) -> None:
