@@ -40,10 +40,10 @@ def process_tree_pids(pid: int) -> list[int]:
     return pids
 
 
-def tree_cpu_seconds(pid: int) -> float:
-    """Return the user and system CPU time of a process tree, excluding exited children."""
+def tree_cpu_seconds(pid: int, with_exited: bool = False) -> float:
+    """Return the user and system CPU time of a process tree, by default excluding exited children."""
     stats = [stat for member in process_tree_pids(pid) if (stat := _read_proc_stat(member))]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / _CLOCK_TICKS_PER_S
+    return sum(int(ticks) for stat in stats for ticks in stat[11 : 15 if with_exited else 13]) / _CLOCK_TICKS_PER_S
 
 
 def process_cpu_seconds(pid: int) -> float:

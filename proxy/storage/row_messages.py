@@ -15,6 +15,9 @@ starting at the requested bucket, each as [table, key, version, checksum, rows].
 rows was deleted. `next` is the bucket to continue with, or 0 at the end. `columns` lists the column
 names of each table. `fields` has the field versions of users by record ID (`user_fields.py`). Without
 them, as from version 1.4, all fields have the version of the record.
+
+`WRITTEN_ROWS` (6): records that the sender has just written, in the format of a response. Sent to all nodes without a
+request. Version 1.4 ignores it, and requests the records after the next announcement.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ ROW_SYNC_REQUEST: Final = 2
 ROW_SYNC_RESPONSE: Final = 3
 ADDED_TABLES_PREFIX: Final = b"\x04"  # precedes any of these about the added tables
 TENANTS_PREFIX: Final = b"\x05"  # and this one, about the tenants
+WRITTEN_ROWS: Final = 6
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")
@@ -102,7 +106,9 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
     )
 
 
-def encode_database_sync_response(tables_hash: int, response: DatabaseSyncResponse) -> bytes:
+def encode_database_sync_response(
+    tables_hash: int, response: DatabaseSyncResponse, kind: int = ROW_SYNC_RESPONSE
+) -> bytes:
     """Serialize the response to a sync request. It carries this node's provisioned rows from the
     buckets whose checksums differ from the peer's.
     """
@@ -110,7 +116,7 @@ def encode_database_sync_response(tables_hash: int, response: DatabaseSyncRespon
     document = {"columns": response.columns, "rows": records, "next": response.next_bucket_index}
     if response.field_versions:
         document["fields"] = {str(record_id): each for record_id, each in response.field_versions.items()}
-    return _MESSAGE_HEADER_STRUCT.pack(ROW_SYNC_RESPONSE, tables_hash) + _encode_json(document)
+    return _MESSAGE_HEADER_STRUCT.pack(kind, tables_hash) + _encode_json(document)
 
 
 def provisioned_record_size(record: ProvisionedRecord) -> int:
@@ -139,7 +145,7 @@ def decode_database_sync_message(data: bytes) -> tuple[int, int, int | tuple[int
             if len(checksums) != SYNC_BUCKET_COUNT:
                 raise ValueError("truncated query")
             return kind, root_digest, (first_bucket, _swap_if_big_endian(checksums))
-        if kind == ROW_SYNC_RESPONSE:
+        if kind in (ROW_SYNC_RESPONSE, WRITTEN_ROWS):
             return (kind, root_digest, _parse_sync_response(orjson.loads(data[_MESSAGE_HEADER_STRUCT.size :])))
     except (error, AttributeError, KeyError, TypeError) as exception:
         raise ValueError(f"invalid table replication message: {exception}") from None

@@ -161,6 +161,7 @@ def test_user_is_returned_without_credentials(shared):
         "contacts": [],
         "settings": {},
     }
+    alice |= {"display_name": "", "number": "", "inherited_settings": {}, "tenant_suspended": False}
     assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice
     assert api.request_and_assert_status(200, "GET", "users") == {"items": [alice], "next": None}
 

@@ -30,7 +30,15 @@ class ForkedProcessRunner:
         self.servers_to_close_in_child: list[ServerWithConnectionLimit] = []
         self._child_process_semaphore = asyncio.Semaphore(MAX_FORKED_PROCESSES)
 
-    async def run_in_child_process(self, function: Callable[[], bytes]) -> CommandResponseBody:
+    def with_own_slots(self) -> ForkedProcessRunner:
+        """Return a runner whose forks do not wait for this one's."""
+        runner = ForkedProcessRunner(self._process_context)
+        runner.servers_to_close_in_child = self.servers_to_close_in_child
+        return runner
+
+    async def run_in_child_process(
+        self, function: Callable[[], bytes], timeout_s: float | None = FORKED_PROCESS_TIMEOUT_S
+    ) -> CommandResponseBody:
         """Run `function` in a forked child process and return the bytes that it returns.
 
         Raise OSError if the child crashes and TimeoutError if it takes too long.
@@ -41,7 +49,7 @@ class ForkedProcessRunner:
                 pid = os.fork()
                 if pid == 0:
                     self._run_child(function, output_fd)
-                if await _wait_for_exit(pid):
+                if await _wait_for_exit(pid, timeout_s):
                     raise ChildProcessError("the process that ran the command crashed")
                 size = os.fstat(output_fd).st_size
                 return mmap(output_fd, size, prot=PROT_READ) if size else b""
@@ -66,14 +74,14 @@ class ForkedProcessRunner:
             os._exit(status)
 
 
-async def _wait_for_exit(pid: int) -> int:
+async def _wait_for_exit(pid: int, timeout_s: float | None) -> int:
     """Wait for a child process and return its status. Kill it on timeout or cancellation."""
     loop, exited = asyncio.get_running_loop(), asyncio.Event()
     pidfd = -1
     try:
         pidfd = open_pidfd(pid)
         loop.add_reader(pidfd, exited.set)
-        async with asyncio.timeout(FORKED_PROCESS_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             await exited.wait()
     finally:
         if pidfd >= 0:

@@ -25,6 +25,7 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
 from workers.control.operators import CLUSTER_INTERFACE, SOCKET_INTERFACE, Operator, identify_local_operator
+from workers.control.process_pool import PoolResult, ProcessPool
 from workers.control.start_check import StartCheck
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PEER_NODE_MEMBER, RUNNING_SETTINGS_METHOD
@@ -34,6 +35,9 @@ from workers.tables.runtime_dir import CONTROL_SOCKET
 
 if TYPE_CHECKING:
     from workers.control.http_endpoint import HttpEndpoint
+
+if TYPE_CHECKING:
+    from workers.control.api.kept_resources import KeptResources
 
 MAX_JSON_RPC_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
@@ -167,8 +171,12 @@ class JsonRpcServer:
         self.child_process_runner = ForkedProcessRunner(process_context)
         self.child_process_runner.servers_to_close_in_child.append(self.connections)
         # Separate slots, because this node's commands may all be waiting for a peer that waits for this node.
-        self._peer_command_runner = ForkedProcessRunner(process_context)
-        self._peer_command_runner.servers_to_close_in_child = self.child_process_runner.servers_to_close_in_child
+        self._peer_command_runner = self.child_process_runner.with_own_slots()
+        self._resources: KeptResources | None = None  # only in forks
+        self._local_changes, self._peer_changes = (
+            ProcessPool(self.child_process_runner.with_own_slots(), self._execute_change, self._close_resources)
+            for _ in range(2)
+        )
         process_context.reload_prepare_callback = lambda _: self._on_reload
 
     def _on_reload(self) -> None:
@@ -203,10 +211,12 @@ class JsonRpcServer:
         """Return the response to a request line, or b"" for a notification or blank line."""
         if self._can_run_without_fork(line):
             return self._execute_line(line, operator)
-        if APPLY_PROVISIONING_METHOD.encode() in line and operator.interface == SOCKET_INTERFACE:
-            importlib.import_module("workers.control.api.peers")  # once, instead of in every fork
         runner = self._peer_command_runner if _PEER_MARK in line else self.child_process_runner
         try:
+            if operator.interface == SOCKET_INTERFACE and _is_provisioning_change(line):
+                importlib.import_module("workers.control.api.peers")  # once, instead of in every fork
+                pool = self._peer_changes if _PEER_MARK in line else self._local_changes
+                return await pool.run(self._process_context.config, line, operator)
             return await runner.run_in_child_process(partial(self._execute_line, line, operator))
         except asyncio.CancelledError:
             self._audit_interruption(line, operator)
@@ -216,6 +226,14 @@ class JsonRpcServer:
             reason = str(error) or "timed out"
             self._log.error("command failed", asked=line[:_MAX_LOGGED_REQUEST_BYTES], error=reason)
             return _encode_line(_error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}"))
+
+    def _execute_change(self, line: bytes, operator: Operator) -> PoolResult:
+        response = self._execute_line(line, operator)
+        return PoolResult(response, b'"error"' not in response)
+
+    def _close_resources(self) -> None:
+        if self._resources is not None:
+            self._resources.close()
 
     def _audit_interruption(self, line: bytes, operator: Operator) -> None:
         """Log the changes that a killed fork may have made without logging them."""
@@ -300,9 +318,16 @@ class JsonRpcServer:
             return restart_only_settings(self._process_context.config)
         if method != APPLY_PROVISIONING_METHOD:
             return self.commands.call_as(operator, method, params, pending)
-        from workers.control.api.peers import ClusterProvisioner  # imports SQLAlchemy
+        from workers.control.api.kept_resources import KeptResources  # these import SQLAlchemy
+        from workers.control.api.peers import ClusterProvisioner
 
-        return ClusterProvisioner(self._process_context, self.commands).on_request(params, operator, pending)
+        self._resources = self._resources or KeptResources(self._process_context)
+        provisioner = ClusterProvisioner(self._process_context, self.commands, self._resources)
+        return provisioner.on_request(params, operator, pending)
+
+
+def _is_provisioning_change(line: bytes) -> bool:
+    return f'"{APPLY_PROVISIONING_METHOD}"'.encode() in line
 
 
 def _is_request(request: Any) -> bool:

@@ -76,7 +76,9 @@ class CommittedChange(BaseModel):
     def split(self, size: int = _RECORDS_PER_PORTION) -> Iterator[CommittedChange]:
         """Yield portions with at most `size` items per list. Those that release addresses or end calls come last."""
         first = "changed", "removed", "tenants", "record_ids", "edits"
-        for names in (first, ("released", "revoked"), ("to_hang_up",)):
+        second = "released", "revoked"
+        is_small = all(len(getattr(self, name)) <= size for name in first)
+        for names in (*([first + second] if is_small else [first, second]), ("to_hang_up",)):
             lists = {name: getattr(self, name) for name in names}
             for start in range(0, max(map(len, lists.values())), size):
                 fields = {name: items[start : start + size] for name, items in lists.items()}

@@ -14,7 +14,7 @@ from sqlalchemy import Connection
 
 from proxy.features.auth.directory import ANY_DOMAIN
 from proxy.features.auth.user_settings import SettingValues
-from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, StorageQuery
+from proxy.storage.queries import FieldValues, QueryStatus, StorageQuery
 from workers.provisioning.changes import WriteRequest, describe_edits, write_records
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.models import User
@@ -25,12 +25,13 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PeerRequest, ask_peers, describe_failures
 from workers.runtime.user_cache import invalidate_peer_credentials
 from workers.storage.aliases import UserAddress
+from workers.storage.change_notices import build_notices
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
 from workers.storage.directory_rows import read_named_rows, settings_text
-from workers.storage.provisioning import LOCAL_CHANGE_NOTICE, ProvisioningReplicator
+from workers.storage.provisioning import ProvisioningReplicator
 from workers.storage.query_handlers import StorageQueryHandler
 from workers.storage.subscribers import find_user
 from workers.system.wakeups import signal_eventfd
@@ -98,8 +99,8 @@ class SettingsWriter:
         if self._process_context.clusterer_mailbox is None:
             self._respond(change)
             return
-        notice = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, LOCAL_CHANGE_NOTICE, [b""])
-        self._replicator.on_peer_message(notice)
+        for notice in build_notices([(name, domain)]):
+            self._replicator.on_peer_message(notice)
         invalidate_peer_credentials(self._process_context, name, domain, False)  # also reaches a peer that is away
         self._waiting.append(change)
         self._unsent.append(change)

@@ -31,6 +31,7 @@ from proxy.storage.schema import BINDING_URI_COLUMN_NAME
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
 # prefix of bind parameters that hold a column's current value, not its new one
 _CURRENT_VALUE_BIND_PARAM_PREFIX: Final = "row "
+_DOMAIN_KEY_COLUMNS: Final = (["domain"], ["alias_domain"])
 
 ColumnValues = tuple[Any, ...]
 PageToScan = tuple[int, int, Callable[[], Sequence[Sequence[Any]]]]  # number, content hash, a function for its rows
@@ -52,6 +53,7 @@ class ScannedRowRange(NamedTuple):
     content_hash: int  # hash of the rows' contents
     record_ids: array[int]  # record id of each row
     record_checksums: array[int]
+    row_hashes: array[int]  # cheaper than a checksum, so that only the changed rows of a page need one
 
 
 class TableScanResult(NamedTuple):
@@ -111,6 +113,8 @@ class ReplicatedSqlTable:
         self._table: TableClause = table_clause(name, *map(column, columns))
         c = self._table.c
         self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
+        self._named_rows_query = self._all_rows_query.where(c[key[0]].in_(bindparam("names", expanding=True)))
+        self._named_rows_query = self._named_rows_query.order_by(c[identity[0]])
         self._row_match_condition = and_(
             *(c[item] == bindparam(f"{_CURRENT_VALUE_BIND_PARAM_PREFIX}{item}") for item in identity)
         )
@@ -156,7 +160,7 @@ class ReplicatedSqlTable:
         for page_number, content_hash, read_rows in self.iter_pages(connection):
             page = previous_pages.get(page_number)
             if page is None or page.content_hash != content_hash:
-                page = self._checksum_row_range(content_hash, read_rows(), result.keys_by_record_id)
+                page = self._checksum_row_range(content_hash, read_rows(), page, result.keys_by_record_id)
                 result.record_ids.update(page.record_ids)
             pages[page_number] = page
         for page_number, page in previous_pages.items():
@@ -194,14 +198,24 @@ class ReplicatedSqlTable:
             first = connection.scalar(next_key, bounds)
 
     def _checksum_row_range(
-        self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
+        self,
+        content_hash: int,
+        rows: Sequence[Sequence[Any]],
+        previous: ScannedRowRange | None,
+        keys: dict[int, list[str]],
     ) -> ScannedRowRange:
-        values = [self.parse_row(row).values for row in rows]
-        names = [self.record_key_of_row(value) for value in values]
-        record_ids = [record_id_for_key(self.name, key) for key in names]
-        keys.update(zip(record_ids, names, strict=True))
-        checksums = [row_checksum(self.columns, value) for value in values]
-        return ScannedRowRange(content_hash, array("Q", record_ids), array("Q", checksums))
+        page = ScannedRowRange(content_hash, array("Q"), array("Q"), hash_rows(rows))
+        old = previous or ScannedRowRange(0, array("Q"), array("Q"), array("q"))
+        known = dict(zip(old.row_hashes, zip(old.record_ids, old.record_checksums, strict=True), strict=True))
+        for row, row_hash in zip(rows, page.row_hashes, strict=True):
+            if (entry := known.get(row_hash)) is None:
+                values = self.parse_row(row).values
+                key = self.record_key_of_row(values)
+                entry = record_id_for_key(self.name, key), row_checksum(self.columns, values)
+                keys[entry[0]] = key
+            page.record_ids.append(entry[0])
+            page.record_checksums.append(entry[1])
+        return page
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
@@ -235,13 +249,14 @@ class ReplicatedSqlTable:
     def fetch_records(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[ProvisionedRow]]:
         """Read the database rows of the provisioned records with these keys, and return them grouped by record ID."""
         record_ids = {record_id_for_key(self.name, key) for key in keys}
-        key_column = self._table.c[self.key_columns[0]]
         # PostgreSQL does not compare an integer with text.
         is_number = self._is_first_key_column_integer and all(key[0].removeprefix("-").isdecimal() for key in keys)
         values = sorted({int(key[0]) if is_number else key[0] for key in keys})
-        query = self._all_rows_query.where(key_column.in_(values)).order_by(self._table.c[self.primary_key[0]])
+        query = self._named_rows_query
+        if self.key_columns[1:] in _DOMAIN_KEY_COLUMNS and len(keys) == 1 and keys[0][1] != str(None):
+            query = query.where(self._table.c[self.key_columns[1]] == keys[0][1])  # every tenant may have the name
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
-        for row in map(self.parse_row, connection.execute(query)):
+        for row in map(self.parse_row, connection.execute(query, {"names": values})):
             if (record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))) in record_ids:
                 rows_by_record_id[record_id].append(row)
         return rows_by_record_id
@@ -287,6 +302,11 @@ class ReplicatedSqlTable:
             connection.execute(update(self._table).where(self._row_match_condition), changed)
         if new_rows:
             connection.execute(insert(self._table), new_rows)
+
+
+def hash_rows(rows: Sequence[Sequence[Any]]) -> array[int]:
+    """Return a hash of each row of a page, which is comparable only within one process."""
+    return array("q", map(hash, map(repr, map(tuple, rows))))
 
 
 def _canonical_column_name(name: str) -> str:

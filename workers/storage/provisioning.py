@@ -25,6 +25,7 @@ from proxy.storage.row_messages import (
     ALL_ROWS_HASH_ANNOUNCEMENT,
     ROW_SYNC_REQUEST,
     TENANTS_PREFIX,
+    WRITTEN_ROWS,
     DatabaseSyncResponse,
     decode_database_sync_message,
     encode_checksum_announcement,
@@ -34,6 +35,7 @@ from proxy.storage.row_messages import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
+from workers.storage.change_notices import LOCAL_CHANGE_NOTICE, list_record_keys
 from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioning_state import ChangedKeysByTable, ProvisioningSyncState
@@ -44,6 +46,9 @@ from workers.system.wakeups import signal_eventfd
 _MIN_TABLE_SCAN_INTERVAL_S: Final = 1.0  # minimum interval between table scans
 # the interval is at least this multiple of the shorter of the last two scans, because one may have found an import
 _SCAN_INTERVAL_TO_DURATION_RATIO: Final = 4
+# A scan delays the writes that name their rows. While it finds only those, it is this many times longer apart.
+_QUIET_SCAN_INTERVAL_FACTOR: Final = 5
+_MAX_QUIET_SCAN_INTERVAL_S: Final = 8.0  # within the time for which a request waits for the peers
 _DATA_HASH_BROADCAST_INTERVAL_S: Final = 2.0
 _ADDED_GROUP_WAIT_S: Final = 2.5 * _DATA_HASH_BROADCAST_INTERVAL_S  # a peer announces no group that it lacks
 _PEER_SYNC_RESPONSE_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
@@ -53,7 +58,6 @@ _RETRY_DELAY_AFTER_ERROR_S: Final = 5.0
 MAX_QUEUED_PEER_MESSAGES: Final = 64  # further messages are dropped and requested again later
 _DIFFERENT_TABLE_LIST_TEXT: Final = "has a different [cluster] provisioned"
 BROADCAST_NODE_ID: Final = 0
-LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID: a request waits until the peers have its rows
 # Every batch from a peer changes the database, so each scan would find the tables worth reading.
 _SCAN_DELAY_WHILE_COPYING_S: Final = 10.0
 _MAX_ROUTE_COPY_S: Final = 120.0  # after this, the peer may be gone, and routes are loaded as they are
@@ -183,6 +187,7 @@ class ProvisioningSyncThread:
         self._row_replication_state = self._replication_state_factory(next(self._database_url_cycle))
         self._table_names_hash = table_names_hash(tables)
         self._next_table_scan_at = self._next_data_hash_broadcast_at = 0.0
+        self._has_named_writes = False  # since the last scan, here or on a peer
         self._sync_pass_by_peer: dict[int, _SyncPass] = {}
         self._last_scan_duration_s = self._next_sync_pass_at = self._earliest_scan_at = 0.0
         # By node: both root hashes when the peer had nothing new, and the time until which it is
@@ -281,22 +286,7 @@ class ProvisioningSyncThread:
     def _run_iteration(self) -> None:
         now = time.monotonic()
         if now >= self._scan_due_at(now):
-            readable = set(self._row_replication_state.provisioned_tables_by_name)
-            if changes := self._row_replication_state.scan_for_changes(wall_ms()):
-                self._report_changes("local row changes detected", changes)
-                if sum(map(len, changes.values())) >= _BULK_CHANGE_RECORDS:
-                    self._next_sync_pass_at = time.monotonic() + _SYNC_DELAY_DURING_BULK_COPY_S
-                self._next_data_hash_broadcast_at = 0.0
-            # `sipherd db create` has added a table
-            if self._row_replication_state.provisioned_tables_by_name.keys() - readable:
-                self._sync_backoff_by_peer.clear()
-                self.has_caught_up_with_peer = False
-            previous_duration_s, self._last_scan_duration_s = self._last_scan_duration_s, time.monotonic() - now
-            scan_duration_s = min(previous_duration_s or self._last_scan_duration_s, self._last_scan_duration_s)
-            self._earliest_scan_at = now + 2 * scan_duration_s
-            self._next_table_scan_at = now + max(
-                _MIN_TABLE_SCAN_INTERVAL_S, _SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
-            )
+            self._scan(now)
         if now >= self._next_data_hash_broadcast_at:
             self._next_data_hash_broadcast_at = now + _DATA_HASH_BROADCAST_INTERVAL_S
             self._post_to_main_loop(
@@ -311,9 +301,40 @@ class ProvisioningSyncThread:
         with suppress(queue.Empty):
             self._on_message(*self._peer_message_queue.get(timeout=max(wait_s, 0.0)))
 
+    def _scan(self, now: float) -> None:
+        """Find the changes that nothing has named, such as those by SQL, and schedule the next scan."""
+        readable = set(self._row_replication_state.provisioned_tables_by_name)
+        if changes := self._row_replication_state.scan_for_changes(wall_ms()):
+            self._report_changes("local row changes detected", changes)
+            if sum(map(len, changes.values())) >= _BULK_CHANGE_RECORDS:
+                self._next_sync_pass_at = time.monotonic() + _SYNC_DELAY_DURING_BULK_COPY_S
+            self._next_data_hash_broadcast_at = 0.0
+        # `sipherd db create` has added a table
+        if self._row_replication_state.provisioned_tables_by_name.keys() - readable:
+            self._sync_backoff_by_peer.clear()
+            self.has_caught_up_with_peer = False
+        previous_duration_s, self._last_scan_duration_s = self._last_scan_duration_s, time.monotonic() - now
+        scan_duration_s = min(previous_duration_s or self._last_scan_duration_s, self._last_scan_duration_s)
+        self._earliest_scan_at = now + 2 * scan_duration_s
+        interval_s = _SCAN_INTERVAL_TO_DURATION_RATIO * scan_duration_s
+        if self._has_named_writes and not changes:
+            interval_s = max(interval_s, min(_QUIET_SCAN_INTERVAL_FACTOR * interval_s, _MAX_QUIET_SCAN_INTERVAL_S))
+        self._next_table_scan_at, self._has_named_writes = now + max(_MIN_TABLE_SCAN_INTERVAL_S, interval_s), False
+
+    def _on_local_change(self, notice: bytes) -> None:
+        """Send the records that a notice names to the peers. Scan soon if it names none, or one that is not found."""
+        state = self._row_replication_state
+        written = state.record_named_changes(list_record_keys(notice), wall_ms()) if notice else None
+        if written is None or not written.is_complete:
+            self._next_table_scan_at = min(self._next_table_scan_at, self._earliest_scan_at)
+        for response in () if written is None else written.responses:
+            self._has_named_writes = True
+            message = encode_database_sync_response(self._table_names_hash, response, WRITTEN_ROWS)
+            self._post_to_main_loop((BROADCAST_NODE_ID, message))
+
     def _on_message(self, node: int, message: bytes) -> None:
         if node == LOCAL_CHANGE_NOTICE:
-            self._next_table_scan_at = min(self._next_table_scan_at, self._earliest_scan_at)
+            self._on_local_change(message)
             return
         try:
             kind, table_names_hash, content = decode_database_sync_message(message)
@@ -336,6 +357,10 @@ class ProvisioningSyncThread:
                 self._next_sync_pass_at = (
                     time.monotonic() + _SYNC_DELAY_DURING_BULK_COPY_S if response.next_bucket_index else 0.0
                 )
+        elif kind == WRITTEN_ROWS and isinstance(content, DatabaseSyncResponse):
+            self._has_named_writes = True
+            if changes := self._row_replication_state.apply_sync_response(content):
+                self._report_changes("rows received from node", changes, node=node)
         elif isinstance(content, DatabaseSyncResponse):
             self._on_sync_response(node, content)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial, reduce
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 from sqlalchemy import ColumnElement, Connection, delete, inspect, or_, select
@@ -69,6 +69,13 @@ KeyColumnValuesPerRecord = list[list[str]]
 ChangedKeysByTable = dict[str, KeyColumnValuesPerRecord]
 _replication_state_table = schema.provisioned_row_versions_table
 _replication_state_columns = _replication_state_table.c
+
+
+class NamedChanges(NamedTuple):
+    """The messages with the records that a write has changed. If they are not complete, a scan must find the rest."""
+
+    responses: list[DatabaseSyncResponse]
+    is_complete: bool
 
 
 class ProvisioningSyncState:
@@ -190,6 +197,40 @@ class ProvisioningSyncState:
         if not self._changed_keys_not_yet_returned:
             self._last_database_change_token = marker
         return self._pop_changed_keys()
+
+    def record_named_changes(self, candidates: Sequence[Mapping[str, list[str]]], now_ms: int) -> NamedChanges:
+        """Do the work of a scan for some written records, each of which has its key in one of several tables."""
+        states, records = self.record_index.record_states_by_table, list[ProvisionedRecord]()
+        names = {name for each in candidates for name in each if name in states}
+        if not names <= self._scanned_row_ranges_by_table.keys():
+            return NamedChanges([], False)
+        for name in names:
+            keys = {record_id_for_key(name, each[name]): each[name] for each in candidates if name in each}
+            records += self._record_changes_of_keys(self.provisioned_tables_by_name[name], keys, now_ms)
+        # Another tool may have stored a domain in capitals, which gives the record another key.
+        is_complete = all(
+            names.isdisjoint(each) or any(record_id_for_key(x, key) in states.get(x, ()) for x, key in each.items())
+            for each in candidates
+        )
+        return NamedChanges([self._build_response(each, 0) for each in _split_by_size(records)], is_complete)
+
+    def _record_changes_of_keys(
+        self, table: ReplicatedSqlTable, keys: dict[int, list[str]], now_ms: int
+    ) -> list[ProvisionedRecord]:
+        """Give new versions to those of some records that have changed, and return them."""
+        rows = self.read_only_database.run_in_transaction(partial(table.fetch_records, keys=[*keys.values()]))
+        checksums = {record_id: table.checksum_of_rows(each) for record_id, each in rows.items()}
+        if not (changed := self.record_index.changed_record_ids(table.name, keys, checksums)):
+            return []
+        # If this write is undone before the next scan, pages and checksums would look unchanged.
+        self._record_ids_to_recheck.setdefault(table.name, set()).update(changed)
+        self._last_database_change_token = None
+        self._record_local_changes(table.name, [(keys[x], x, checksums.get(x, 0)) for x in changed], now_ms)
+        states = self.record_index.record_states_by_table[table.name]
+        values = {each: [list(row.values) for row in rows.get(each, ())] for each in changed}
+        return [
+            ProvisionedRecord(table.name, keys[x], states[x].version, checksums.get(x, 0), values[x]) for x in changed
+        ]
 
     def _pop_changed_keys(self) -> ChangedKeysByTable:
         changes, self._changed_keys_not_yet_returned = self._changed_keys_not_yet_returned, {}
@@ -391,6 +432,9 @@ class ProvisioningSyncState:
             read = partial(self._read_records, condition=_replication_state_columns.id.in_(urgent_ids))
             for urgent in self.read_only_database.run_in_transaction(read).values():
                 records += [record for record in urgent if provisioned_record_size(record) <= _MAX_URGENT_RECORD_BYTES]
+        return self._build_response(records, next_bucket)
+
+    def _build_response(self, records: list[ProvisionedRecord], next_bucket: int) -> DatabaseSyncResponse:
         columns = {item: self.provisioned_tables_by_name[item].columns for item in {r.table for r in records}}
         return DatabaseSyncResponse(columns, records, next_bucket, self._read_field_versions(records))
 
@@ -613,6 +657,20 @@ def _scan_table_for_changes(
 ) -> tuple[ReplicatedSqlTable, tuple[dict[int, ScannedRowRange], TableScanResult]]:
     table = ReplicatedSqlTable(connection, name, is_added)
     return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
+
+
+def _split_by_size(records: Sequence[ProvisionedRecord]) -> Iterator[list[ProvisionedRecord]]:
+    """Yield the records in portions that fit into a message. One that is too large is left to the regular sync."""
+    portion, size = list[ProvisionedRecord](), 0
+    for record in records:
+        if (length := provisioned_record_size(record)) <= _MAX_RECORD_BYTES:
+            portion.append(record)
+            size += length
+        if size >= SYNC_RESPONSE_TARGET_BYTES:
+            yield portion
+            portion, size = [], 0
+    if portion:
+        yield portion
 
 
 def _has_dialplan_table(connection: Connection) -> bool:

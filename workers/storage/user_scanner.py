@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -17,7 +17,7 @@ from workers.settings.phones import AuthSettings
 from workers.storage.aliases import UserAddress, column_text
 from workers.storage.change_token import read_change_token
 from workers.storage.password_fingerprints import PasswordFingerprint, compute_fingerprint, is_password_revoked
-from workers.storage.provisioned_table import ReplicatedSqlTable
+from workers.storage.provisioned_table import ReplicatedSqlTable, hash_rows
 from workers.system.durable_files import create_staging_file, install_durably
 
 FINGERPRINT_FILE: Final = "password-fingerprints"
@@ -45,6 +45,7 @@ class _Page(NamedTuple):
     content_hash: int | None  # None if an earlier process has read it
     row_count: int
     entries: bytes  # as JSON, which needs a fraction of the memory
+    row_hashes: Sequence[int] = ()  # so that only the changed rows of a page are summarized again
 
 
 class Revocation(NamedTuple):
@@ -108,8 +109,14 @@ class UserTableScanner:
         for number, content_hash, read_rows in table.iter_pages(connection):
             page = known.get(number)
             if page is None or page.content_hash != content_hash:
-                entries = [self._summarize(table, table.parse_row(row).values) for row in read_rows()]
-                page = _Page(content_hash, len(entries), orjson.dumps(entries))
+                rows, old_hashes = read_rows(), page.row_hashes if page else ()
+                old = dict(zip(old_hashes, orjson.loads(page.entries), strict=True)) if page and old_hashes else {}
+                hashes = hash_rows(rows)
+                entries = [
+                    old.get(row_hash) or self._summarize(table, table.parse_row(row).values)
+                    for row, row_hash in zip(rows, hashes, strict=True)
+                ]
+                page = _Page(content_hash, len(entries), orjson.dumps(entries), hashes)
             pages[number] = page
         return pages
 

@@ -19,8 +19,8 @@ import orjson
 from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
+from workers.control.api.kept_resources import KeptResources
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE, build_document
-from workers.control.api.record_reader import RecordReader
 from workers.control.api.recording import RECORDING_METHODS, find_call_id, handle_recording_request
 from workers.control.api.requests import BASE_PATH, ResolvedApiPath, resolve_api_path
 from workers.control.child_processes import ForkedProcessRunner
@@ -36,11 +36,12 @@ from workers.control.http_endpoint import (
     request_path,
 )
 from workers.control.operators import MAX_AUDITED_CHARACTERS, Operator, find_account_by_token
+from workers.control.process_pool import PoolResult, ProcessPool
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
-from workers.storage.database import Database, make_engine
+from workers.storage.database import make_engine
 from workers.system.descriptors import create_memory_file
 
 _OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
@@ -61,13 +62,10 @@ class ApiEndpoint(HttpCommandEndpoint):
         forks: ForkedProcessRunner,
     ) -> None:
         super().__init__(process_context, address, run, commands, forks)
-        # separate slots, which commands do not wait for
-        self._child_process_runner = ForkedProcessRunner(process_context)
-        self._child_process_runner.servers_to_close_in_child = forks.servers_to_close_in_child
+        self._recording_runner = forks.with_own_slots()
+        self._resources = KeptResources(process_context)
+        self._pool = ProcessPool(forks.with_own_slots(), self._execute, self._resources.close)
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
-        self._reader: RecordReader | None = None
-        self._reader_config = process_context.config
-        self._read_databases: list[Database] = []  # opened only in forks
         self._write_lock_fd = create_memory_file("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
         self._openapi_document = orjson.dumps(build_document(API_RESOURCES_BY_NAME.values()))
@@ -136,9 +134,12 @@ class ApiEndpoint(HttpCommandEndpoint):
 
     async def _respond_from_child_process(self, request: h11.Request, body: bytes, operator: Operator) -> HttpResponse:
         try:
-            output = await self._read_record(request) or await self._child_process_runner.run_in_child_process(
-                partial(self._execute_and_disconnect, request, body, operator)
-            )
+            if call_id := find_call_id(request_path(request).decode()):
+                execute = partial(self._execute_recording_request, request, call_id, body, operator)
+                output = (await self._recording_runner.run_in_child_process(execute))[:]
+            else:
+                arguments = request.method, request.target, [*request.headers], body, operator
+                output = await self._pool.run(self._process_context.config, *arguments)
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
             self._audit(request, operator, "unknown")
@@ -150,40 +151,10 @@ class ApiEndpoint(HttpCommandEndpoint):
             response._replace(headers=(*response.headers, (PENDING_HEADER, pending.decode()))) if pending else response
         )
 
-    async def _read_record(self, request: h11.Request) -> bytes:
-        """Return the encoded response to a plain GET of one record; empty if the request needs a fork of its own."""
-        if find_call_id(request_path(request).decode()):
-            return b""
-        is_record = request.method == b"GET" and _resolve_api_path_or_raise_404(request).path_segments
-        if not is_record or b"if-match" in dict(request.headers):
-            return b""
-        if self._reader is None or self._reader.has_exited:
-            if self._reader is not None:
-                self._reader.close()
-            self._reader = RecordReader(self._child_process_runner, self._execute_get, self._disconnect)
-            self._reader_config = self._process_context.config
-        elif self._reader_config is not self._process_context.config:
-            self._reader.stop()
-        return await self._reader.read(request.target)
-
-    def _execute_get(self, path: bytes) -> bytes:
-        """Return the encoded response to a GET; empty after a failure, so that no broken connection is kept."""
-        output = self._execute(h11.Request(method="GET", target=path, headers=[], http_version="1.0"), b"", None)
-        return b"" if output.startswith(b"5") else output
-
-    def _execute_and_disconnect(self, request: h11.Request, body: bytes, operator: Operator) -> bytes:
-        if call_id := find_call_id(request_path(request).decode()):  # the command writes the audit line
-            result, document = handle_recording_request(
-                self._commands, operator, request.method.decode(), call_id, body
-            )
-            return b"%d\n%b" % (result, orjson.dumps(document))
-        output = self._execute(request, body, operator)
-        status = int(output[:3])
-        # Any other status means that the batch was rejected as a whole.
-        may_be_stored = request.method == b"PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
-        self._audit(request, operator, status, _list_batch_ids(body) if may_be_stored else ())
-        self._disconnect()
-        return output
+    def _execute_recording_request(self, request: h11.Request, call_id: str, body: bytes, operator: Operator) -> bytes:
+        """Return the encoded response. The command writes the audit line."""
+        result, document = handle_recording_request(self._commands, operator, request.method.decode(), call_id, body)
+        return b"%d\n%b" % (result, orjson.dumps(document))
 
     def _audit(
         self, request: h11.Request, operator: Operator, result: object, ids: Sequence[dict[str, str]] = ()
@@ -193,23 +164,25 @@ class ApiEndpoint(HttpCommandEndpoint):
             for fields in ids or [{}]:
                 operator.audit(self._log, f"{request.method.decode()} {request_path(request).decode()}", result, fields)
 
-    def _disconnect(self) -> None:
-        """Close a fork's connections, because database servers log those that are merely dropped."""
-        for database in self._read_databases:
-            database.close()
-
-    def _execute(self, request: h11.Request, body: bytes, operator: Operator | None) -> bytes:
-        """Handle an API request in the forked process and return the encoded response.
+    def _execute(
+        self, method: bytes, path: bytes, headers: list[tuple[bytes, bytes]], body: bytes, operator: Operator
+    ) -> PoolResult:
+        """Handle an API request in a forked process and return the encoded response.
 
         The result is the three-digit HTTP status code, the value of `PENDING_HEADER`, a newline and the JSON body.
         """
+        request = h11.Request(method=method, target=path, headers=headers, http_version="1.0")
         target = _resolve_api_path_or_raise_404(request)
         handler = RequestHandler(
-            self._process_context, self._commands, self._write_lock_fd, target, self._read_databases, operator
+            self._process_context, self._commands, self._write_lock_fd, target, self._resources, operator
         )
         status, document = handler.handle(request, body)
+        # Any other status means that the batch was rejected as a whole.
+        may_be_stored = method == b"PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
+        self._audit(request, operator, status.value, _list_batch_ids(body) if may_be_stored else ())
         pending = re.sub(r"[^ -~]", "?", "; ".join(handler.pending)).encode()
-        return b"%d%b\n%b" % (status, pending, b"" if document is None else orjson.dumps(document))
+        output = b"%d%b\n%b" % (status, pending, b"" if document is None else orjson.dumps(document))
+        return PoolResult(output, status < HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
 def _list_batch_ids(body: bytes) -> list[dict[str, str]]:

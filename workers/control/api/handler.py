@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 import h11
 from sqlalchemy import Connection
 
-from proxy.errors import ConfigError
 from workers.control.api.activation import ProvisioningChangeNotAppliedError
+from workers.control.api.kept_resources import KeptResources
 from workers.control.api.peers import ClusterProvisioner
 from workers.control.api.requests import (
     ResolvedApiPath,
@@ -26,10 +26,9 @@ from workers.control.api.requests import (
 )
 from workers.control.commands import CommandRegistry
 from workers.control.operators import Operator
-from workers.policy.policy_script import run_script
 from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
-from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson, SettingsCheck
+from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected, StatementTimeout
@@ -54,10 +53,7 @@ class DatabaseWriteResult(NamedTuple):
 
 
 class RequestHandler:
-    """Executes one provisioning API request whose token, path and method have already been checked.
-
-    A read fills `read_databases` if that is empty, and leaves the connections open for the next request.
-    """
+    """Executes one provisioning API request whose token, path and method have already been checked."""
 
     def __init__(
         self,
@@ -65,17 +61,16 @@ class RequestHandler:
         commands: CommandRegistry,
         lock_fd: int,
         target: ResolvedApiPath,
-        read_databases: list[Database],
-        operator: Operator | None,
+        resources: KeptResources,
+        operator: Operator,
     ) -> None:
-        self._operator = operator  # None for a read
-        self._read_databases = read_databases
+        self._operator = operator
+        self._resources = resources
         self._process_context, self._config = process_context, process_context.config
-        self._provisioner = ClusterProvisioner(process_context, commands)
+        self._provisioner = ClusterProvisioner(process_context, commands, resources)
         self.pending: list[str] = []  # why a write is not known to be in effect on some peers
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
-        self._databases: list[Database] = []  # opened for a write
 
     def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
         """Execute a provisioning API request and return the HTTP status and body. A failure is
@@ -90,9 +85,6 @@ class RequestHandler:
             self._process_context.log.error("API request failed", error=type(error).__name__, trace=trace)
             failure = ApiProblem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
             return failure.status, failure.to_problem_json()
-        finally:
-            for database in self._databases:
-                database.close()
 
     def _dispatch(self, request: h11.Request, body: bytes) -> StatusAndBody:
         headers = dict(request.headers)
@@ -128,10 +120,7 @@ class RequestHandler:
 
     def _query_first_reachable_database(self, query: Callable[[ProvisioningRecordStore[Any]], ResultT]) -> ResultT:
         """Run a query on the first database that is reachable."""
-        if not self._read_databases:
-            log = self._process_context.log
-            self._read_databases += [Database(url, log, is_read_only=True) for url in self._config.storage.sql_urls]
-        for database in self._read_databases:
+        for database in self._resources.readers:
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
@@ -148,14 +137,13 @@ class RequestHandler:
         URL, if it has one.
         """
         if any(getattr(entry.body, "settings", None) for entry in write.records_to_put):
-            write.check_settings = self._load_settings_check()
+            write.check_settings = self._resources.check_settings
         changes, results = ChangedRecords(), list[DatabaseWriteResult]()
         changes.record_ids = {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
-        self._databases = [Database(url, self._process_context.log) for url in self._config.storage.sql_urls]
         # A standby gets the changes from its primary.
-        numbers = [number for number, item in enumerate(self._databases) if not item.is_standby()]
+        numbers = [number for number, item in enumerate(self._resources.writers) if not item.is_standby()]
         try:
-            databases = [self._databases[number] for number in numbers]
+            databases = [self._resources.writers[number] for number in numbers]
             self._store_in_all_databases(databases, write, record_id, changes, results)
         except DatabaseUnavailable:
             failed = numbers[len(results)] if numbers else 0
@@ -179,15 +167,6 @@ class RequestHandler:
                 self._apply_changes_to_running_server(changes)
         return results
 
-    def _load_settings_check(self) -> SettingsCheck | None:
-        """Run the policy that is in effect, and return the check of its model of user settings."""
-        try:
-            code, config = self._process_context.policy_bytecode, self._config
-            schema = run_script(code, config.routing.script, config.service).settings_schema
-        except ConfigError as error:
-            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"The settings cannot be validated. ({error})") from None
-        return None if schema is None else schema.check_changes
-
     def _store_in_all_databases(
         self,
         databases: list[Database],
@@ -204,7 +183,7 @@ class RequestHandler:
         """
         if not databases:
             raise DatabaseUnavailable
-        for number, database in enumerate(self._databases[1:], 1):
+        for number, database in enumerate(self._resources.writers[1:], 1):
             if database.probe():  # fail before the databases start to differ
                 detail = f"Database {number} is unavailable. Nothing was changed."
                 raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail)

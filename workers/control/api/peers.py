@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from pydantic import ValidationError
 
+from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.storage.provisioned import list_replicated_tables
-from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
+from proxy.storage.queries import encode_storage_query
 from workers.control.api.activation import ProvisioningChangeApplier, ProvisioningChangeNotAppliedError
+from workers.control.api.kept_resources import KeptResources
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, SERVICE_UNAVAILABLE, CommandError, CommandGroup
 from workers.control.operators import Operator
@@ -21,22 +23,26 @@ from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PeerRequest, ask_peers, describe_failures
 from workers.runtime.storage_client import mailbox_for_storage_queries
+from workers.storage.change_notices import SCAN_NOTICE, build_notices
 from workers.storage.circuit_breaker import DatabaseUnavailable
-from workers.storage.database import Database, SqlStatementRejected
-from workers.storage.provisioning import LOCAL_CHANGE_NOTICE
+from workers.storage.database import SqlStatementRejected
 
 _REPLICATION_TIMEOUT_S: Final = 10.0
+_USUAL_REPLICATION_S: Final = 0.02
 _SHARED_DATABASE_TIMEOUT_S: Final = 0.3  # a table that the cluster does not replicate may never get the change
 
 
 class ClusterProvisioner(CommandGroup):
     """Applies committed changes on this node, and has the peers apply them once their databases have them."""
 
-    def __init__(self, process_context: ChildProcessContext, commands: CommandRegistry) -> None:
+    def __init__(
+        self, process_context: ChildProcessContext, commands: CommandRegistry, resources: KeptResources
+    ) -> None:
         super().__init__(process_context)
+        self._resources = resources
         self._applier = ProvisioningChangeApplier(process_context, commands)
 
-    def apply_everywhere(self, changes: ChangedRecords, operator: Operator | None, is_bulk: bool = False) -> list[str]:
+    def apply_everywhere(self, changes: ChangedRecords, operator: Operator, is_bulk: bool = False) -> list[str]:
         """Audit and apply changes, and return why they are not known to be in effect on some peers.
 
         Calls end only after all nodes deny the user, who could otherwise redial in between. Raise
@@ -44,23 +50,31 @@ class ClusterProvisioner(CommandGroup):
         """
         context, pending = self._process_context, list[str]()
         for action, parameters in describe_edits(changes.edits):
-            if operator is not None:
-                operator.audit(context.log, action, "OK", parameters)
+            operator.audit(context.log, action, "OK", parameters)
         is_clustered = context.clusterer_mailbox is not None
         if context.config.cluster.provisioned and is_clustered:
-            notice = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, LOCAL_CHANGE_NOTICE, [b""])
-            mailbox_for_storage_queries(context).put(encode_storage_query(notice))
+            self._notify_replication(changes, is_bulk)
         self._applier.apply_to_running_server(changes)
         if is_clustered and not is_bulk:
-            self._applier.notify_peers(changes)
+            # A peer denies a removed user at once, even if its database still has the row.
+            self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=changes.table))
             for portion in CommittedChange.from_changes(replace(changes, edits=set())).split():
                 # After one failure, waiting for the rows of each further portion would only take time.
                 portion.checksum, portion.profile_checksum = Checksums() if pending else self._read_checksums(portion)
                 if not pending or portion.to_hang_up:
                     request = PeerRequest(APPLY_PROVISIONING_METHOD, portion.model_dump())
                     pending += describe_failures(ask_peers(context, request))
+            if pending:
+                self._applier.notify_peers(ChangedRecords(changes.changed_users_and_aliases - changes.removed_users))
         self._applier.end_calls(changes)
         return list(dict.fromkeys(pending))
+
+    def _notify_replication(self, changes: ChangedRecords, is_bulk: bool) -> None:
+        """Name the written rows to the storage process. If that message is lost, its next scan finds them."""
+        addresses = changes.changed_users_and_aliases | {(TENANT_NAME, domain) for domain in changes.tenants}
+        notices = [] if is_bulk else [*build_notices(addresses)]
+        for notice in notices + ([SCAN_NOTICE] if is_bulk or changes.table else []):
+            mailbox_for_storage_queries(self._process_context).put(encode_storage_query(notice))
 
     def on_request(self, params: Any, operator: Operator, pending: list[str]) -> str:
         """Apply a change that a peer or the command line has committed. Raise CommandError on failure."""
@@ -92,16 +106,17 @@ class ClusterProvisioner(CommandGroup):
         config = self._process_context.config
         is_replicated = (change.table or "subscriber") in list_replicated_tables(config.cluster.provisioned)
         timeout_s = _REPLICATION_TIMEOUT_S if is_replicated else _SHARED_DATABASE_TIMEOUT_S
-        return bool(self._poll_until(lambda: change.has_checksums(self._read_checksums(change)) or None, timeout_s, 25))
+
+        def has_rows() -> bool | None:
+            return change.has_checksums(self._read_checksums(change)) or None
+
+        return bool(self._poll_until(has_rows, _USUAL_REPLICATION_S, 5) or self._poll_until(has_rows, timeout_s, 25))
 
     def _read_checksums(self, change: CommittedChange) -> Checksums:
         """Return the checksums of the records in the first reachable database; empty if there are none."""
         config = self._process_context.config
         has_records = change.changed or change.removed or change.tenants or change.record_ids
-        for url in config.storage.sql_urls if has_records else ():
-            with (
-                closing(Database(url, self._process_context.log, is_read_only=True)) as database,
-                suppress(DatabaseUnavailable, SqlStatementRejected, ApiProblem),
-            ):
+        for database in self._resources.readers if has_records else ():
+            with suppress(DatabaseUnavailable, SqlStatementRejected, ApiProblem):
                 return database.run_in_transaction(lambda connection: change.compute_checksums(connection, config))
         return Checksums()
