@@ -587,6 +587,21 @@ def test_only_the_encoding_uses_offsets_in_the_dialog_record():
     assert {(name, word) for name, text in users.items() for word in offsets & {*re.findall(r"\w+", text)}} == set()
 
 
+def test_accounts_have_one_copy_and_one_function_that_changes_them():
+    """The query cache gets only what a worker has asked for, or the denial of a user whom a peer has removed."""
+    sources = [path for top in ("proxy", "workers", "sipherd") for path in (ROOT / top).rglob("*.py")]
+    texts = {path.relative_to(ROOT).as_posix(): path.read_text() for path in sources}
+
+    def list_users(pattern: str) -> set[str]:
+        return {Path(name).stem for name, text in texts.items() if re.search(pattern, text)}
+
+    assert list_users(r"\.store_result\(") == {"user_lookup", "user_cache"}
+    assert list_users(r"\btry_write_record\(") == {"directory_writes", "directory_loader", "trunk_loader"}
+    assert list_users(r"\breleased_trunks\b") == {"users", "shared_files", "user_directory"}
+    assert list_users(r"\b(write_users|delete_user)\(") == {"subscribers", "user_stores"}
+    assert list_users(r"\bstore\.(put|delete)\(\*?(write|item)") == {"changes"}
+
+
 def test_no_module_imports_from_a_test_module():
     """Definitions that several test modules need belong in tests/support."""
     for path, imported in imports_from_tests():

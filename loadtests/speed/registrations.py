@@ -6,8 +6,8 @@
 - `sqlite`, `mariadb`: the provider set-up, and Kamailio with `auth_db` on the same database. Every REGISTER is
   challenged. `[auth] cache_ttl` is a quarter of the time until a phone's next turn, and stands for 600 s with hourly
   registrations.
-- `sqlite-miss`, `mariadb-miss`: the same with a cache that is too small for preloading, so that every REGISTER needs a
-  query.
+- `sqlite-miss`, `mariadb-miss`: the same with a directory that is too small for the users, so that most REGISTERs
+  need a query.
 
 The servers get the load in alternating rounds. A server's cost is all CPU time of its processes from the first round
 to the last, because a median of the rounds would leave out periodic work.

@@ -1,4 +1,4 @@
-"""The shared tables that copy users from the database: the user directory and the trunk table."""
+"""The shared table of the user directory."""
 
 from __future__ import annotations
 

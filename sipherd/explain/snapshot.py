@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from proxy.errors import SipherdError
+from proxy.features.auth.trunk_records import TRUNK_KEY_PREFIX
 from proxy.shm import gateway_table
 from proxy.shm.arena import Arena
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
@@ -79,8 +80,11 @@ def take_snapshot(runtime_dir: Path) -> NodeSnapshot:
     config = memory.revision.config
     specs = [spec for spec in build_script_table_file_specs(config) if spec.shared_tables_field_name in config.tables]
     hash_tables = {}
-    if config.auth.enabled and (runtime_dir / _SPECS["trunks"].file_name).exists():
-        specs.append(_SPECS["trunks"])
+    if config.auth.enabled and (runtime_dir / _SPECS["user_directory"].file_name).exists():
+        header, records = export_table(_open_table(_SPECS["user_directory"], config))
+        hash_tables["directory"] = TableState(
+            header, [each for each in records if each[0].startswith(TRUNK_KEY_PREFIX)]
+        )
     for spec in (*specs, *(_SPECS[name] for name in _HASH_TABLES)):
         header, records = export_table(_open_table(spec, config))
         hash_tables[spec.file_name.removesuffix(".table")] = TableState(header, list(records))

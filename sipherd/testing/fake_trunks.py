@@ -1,4 +1,4 @@
-"""The trunk table of the test kit: source addresses, fixed contacts and number blocks without a database."""
+"""The trunk records of the test kit: source addresses, fixed contacts and number blocks without a database."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ from proxy.core.proxy_core import ProxyCore
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
+from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.caller_id.claims import InDialogScreening
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
@@ -95,6 +96,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     if script.records_calls and Recordings in worker.features:
         worker.features[Recordings].follow_forwarded_requests()
     worker.features[PolicyServices].find_password = script.find_password
+    if script.find_password is not None and (lookup := worker.features.get(UserLookup)) is not None:
+        lookup.directory = None
     # The default checks need it for the caller ID and for voicemail.
     has_stored_users = Authentication in worker.features and script.find_password is None
     if not (script.uses_user_directory or (script.has_default_checks and has_stored_users)):

@@ -1,4 +1,4 @@
-"""Opens the user directory and the trunk table, and asks the storage process to update them."""
+"""Opens the user directory, and asks the storage process to update it."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def is_directory_in_use(process_context: ChildProcessContext) -> bool:
 
 
 def has_copies_of_users(process_context: ChildProcessContext) -> bool:
-    """Return True if a change of a user must reach the user directory or the trunk table."""
-    return process_context.tables.trunks is not None or is_directory_in_use(process_context)
+    """Return True if a change of a user must reach the user directory."""
+    return open_trunk_records(process_context) is not None or is_directory_in_use(process_context)
 
 
 def open_directory_records(process_context: ChildProcessContext) -> DirectoryRecords | None:
@@ -47,10 +47,12 @@ def open_directory_records(process_context: ChildProcessContext) -> DirectoryRec
     return None if table is None else DirectoryRecords(table, auth.use_domain, auth.stale_seconds)
 
 
-def open_trunk_records(process_context: ChildProcessContext) -> TrunkRecords | None:
-    """Return a view of the trunk table, or None if the node authenticates no users from an SQL database."""
-    table = process_context.tables.trunks
-    return None if table is None else TrunkRecords(table, process_context.config.auth.use_domain)
+def open_trunk_records(process_context: ChildProcessContext, for_writing: bool = False) -> TrunkRecords | None:
+    """Return a view of the trunk records, or None if the node authenticates no users from an SQL database."""
+    tables, auth = process_context.tables, process_context.config.auth
+    if tables.user_directory is None or not auth.enabled:
+        return None
+    return TrunkRecords(tables.user_directory, auth.use_domain, None if for_writing else tables.released_trunks)
 
 
 def request_directory_refresh(

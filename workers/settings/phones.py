@@ -185,8 +185,8 @@ class AuthSettings(SettingsSection):
     """Use the plain-text `password` column instead of `ha1` (OpenSIPS' `calculate_ha1`)."""
 
     cache: Annotated[WholeNumber, Field(ge=64, le=100_000_000)] = 100_000
-    """Number of users that the cache of database lookups holds, 600 bytes each. It has room for half as many aliases
-    and unknown names besides.
+    """Number of users that the user directory has room for, each with an alias and a display name. It also sizes the
+    cache of other lookups, such as those from a password source.
     """
 
     cache_ttl: Annotated[WholeSeconds, Field(ge=1, le=86_400), RELOADABLE] = 600

@@ -24,7 +24,7 @@ from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import fetch_rows_by_username
 from workers.tables.users import build_query_cache
 
-_INTERVAL_SHARE: Final = 0.8  # of the TTL; longer than the interval of the bulk renewal, which leaves little to compare
+_INTERVAL_SHARE: Final = 0.8  # of the TTL
 _ENTRIES_PER_SCAN: Final = 1_000
 _USERS_PER_QUERY: Final = 100
 
@@ -38,11 +38,8 @@ class UserCacheVerifier:
         self._verified_at = self._paused_at = 0
         self._includes_subscribers = False
 
-    def tick(self, wall_s: int, renewed_at: int) -> bool:
-        """Run one step if one is due; return True if another one should follow at once.
-
-        `renewed_at` is the start of the last bulk renewal. The entries that it has confirmed need no query.
-        """
+    def tick(self, wall_s: int) -> bool:
+        """Run one step if one is due; return True if another one should follow at once."""
         settings, tables = self._process_context.config.auth, self._process_context.tables
         if tables.access_control_tables is None or wall_s == self._paused_at:
             return False
@@ -55,7 +52,7 @@ class UserCacheVerifier:
         if is_recent and uses_subscribers == self._includes_subscribers:
             return False
         self._includes_subscribers = uses_subscribers
-        self._verified_at = renewed_at if self._verified_at < renewed_at < wall_s else wall_s
+        self._verified_at = wall_s
         cache = build_query_cache(settings, tables.access_control_tables)
         if not cache.table.count:
             return False

@@ -7,8 +7,8 @@ All of that runs in the storage process's main loop, so an older read never over
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import orjson
@@ -16,6 +16,7 @@ import orjson
 from proxy.errors import ShmError
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
+    CREDENTIALS_RECORD,
     PROFILE_RECORD,
     STATE_KEY,
     TENANT_NAME,
@@ -26,6 +27,9 @@ from proxy.features.auth.directory_records import (
     ValuesByDomain,
     is_public_number,
 )
+from proxy.features.auth.directory_results import encode_credentials
+from proxy.features.auth.trunk_records import TRUNK_KEY_PREFIX
+from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
 from proxy.shm.node_health import publish_health_value
@@ -43,29 +47,30 @@ from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
 from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
+from workers.storage.mirror import default_sip_domain
+from workers.storage.query_handlers import SubscriberRead, subscriber_row_to_fields
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.trunk_loader import TrunkLoader
+from workers.system.clocks import wall_ms
 from workers.tables.users import reserve_disk_space
 
 _RETRY_INTERVAL_AFTER_REJECTION_S: Final = 2.0
 _DEMAND_CHECK_INTERVAL_S: Final = 0.2
 _RETRY_INTERVAL_S: Final = 0.5
+_MAX_SHARE_WITHOUT_TRUNKS: Final = 0.9  # of the capacity, because workers cannot ask the database for a trunk
 _MAX_CHANGED_NAMES: Final = 5_000  # beyond this, the tables are read in full instead
 
 
 class DirectoryLoader:
-    """The only writer of the user directory. It maintains that only while workers use it.
+    """The only writer of the user directory. It copies users only while workers use them, but trunks always.
 
-    It also drives the `TrunkLoader`, because the same changes of users concern both.
+    `credential_reads` gets each user's row whose credentials workers can use from now on.
     """
 
     def __init__(
-        self,
-        process_context: ChildProcessContext,
-        databases: DatabaseSet,
-        on_names_read: Callable[[Sequence[UserAddress]], None] = lambda _: None,
+        self, process_context: ChildProcessContext, databases: DatabaseSet, credential_reads: deque[SubscriberRead]
     ) -> None:
-        self._on_names_read = on_names_read
+        self._credential_reads = credential_reads
         self._process_context, self._databases = process_context, databases
         self._changed: set[UserAddress] = set()
         self._full_read: Iterator[None] | None = None
@@ -73,7 +78,7 @@ class DirectoryLoader:
         self._overflowed_kinds: set[bytes] = set()  # since the start of the last full read
         self._full_read_at = self._demand_check_at = self._retry_at = 0.0
         self._logged_error = ""
-        trunk_records = open_trunk_records(process_context)
+        trunk_records = open_trunk_records(process_context, for_writing=True)
         self._trunks = None if trunk_records is None else TrunkLoader(process_context, databases, trunk_records)
         self._has_disk_space = False
 
@@ -110,8 +115,7 @@ class DirectoryLoader:
             for chunk in split_into_write_chunks(sorted(self._changed)):
                 if records is not None:
                     self._read_addresses(records, chunk)
-                    self._on_names_read(chunk)
-                if self._trunks is not None:
+                if self._trunks is not None and self._reserve_disk_space():
                     self._trunks.read_changed(chunk)
             self._changed.clear()
         except (DatabaseUnavailable, SqlStatementRejected) as error:
@@ -125,7 +129,7 @@ class DirectoryLoader:
             return False
         self.apply_changes()
         try:
-            if self._trunks is not None and self._trunks.continue_full_read(now):
+            if self._trunks is not None and self._reserve_disk_space() and self._trunks.continue_full_read(now):
                 return True
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
@@ -148,16 +152,16 @@ class DirectoryLoader:
     def _open_if_in_use(self) -> DirectoryRecords | None:
         """Return the directory, or None if the policy does not use it."""
         records = open_directory_records(self._process_context)
-        if records is None or (is_directory_in_use(self._process_context) and self._reserve_disk_space(records)):
+        if records is None or (is_directory_in_use(self._process_context) and self._reserve_disk_space()):
             return records
         _write(records, STATE_KEY, None)  # the records become outdated from now on
         return None
 
-    def _reserve_disk_space(self, records: DirectoryRecords) -> bool:
+    def _reserve_disk_space(self) -> bool:
         """Return True if the whole file is allocated. Otherwise the workers keep querying the database."""
         try:
-            if not self._has_disk_space:
-                reserve_disk_space(records.table)
+            if not self._has_disk_space and (table := self._process_context.tables.user_directory) is not None:
+                reserve_disk_space(table)
                 self._has_disk_space = True
         except OSError as error:
             self._log_once(error)
@@ -194,7 +198,7 @@ class DirectoryLoader:
             yield from self._copy_table(records, kind, confirmed)
         for batch in iter_batches(records.table.scan, ROWS_PER_PAGE):
             for key, payload in batch:
-                values = {} if key == STATE_KEY else orjson.loads(payload)
+                values = {} if key == STATE_KEY or key.startswith(TRUNK_KEY_PREFIX) else orjson.loads(payload)
                 kept = {domain: value for domain, value in values.items() if hash((key, domain)) in confirmed}
                 if kept != values:
                     self._store(records, key, kept)
@@ -206,9 +210,10 @@ class DirectoryLoader:
         last_id = -1
         while rows := read_page(self._databases, kind, last_id):
             for row in rows:
-                key = self._confirm(records, kind, row)
-                if (values := records.read(key)).get(row.domain) != row.value:
-                    self._store(records, key, values | {row.domain: row.value})
+                for each_kind, value in self._list_values(records, kind, row):
+                    key = self._confirm(records, each_kind, row)
+                    if (values := records.read(key)).get(row.domain) != value:
+                        self._store(records, key, values | {row.domain: value})
             users = {row.profile_of for row in rows if row.profile_of}
             unread = [x for x in users if hash((records.build_key(PROFILE_RECORD, *x), x[1])) not in confirmed]
             self._read_records(records, PROFILE_RECORD, unread)
@@ -236,12 +241,27 @@ class DirectoryLoader:
         # Every tenant may have these names.
         is_one_domain = len(domains) == 1 and records.use_domain and not any(map(is_public_number, names))
         found: dict[bytes, ValuesByDomain] = defaultdict(dict)
-        found |= {records.build_key(kind, *address): {} for address in addresses}
+        kinds = (kind, CREDENTIALS_RECORD) if kind == USER_RECORD else (kind,)
+        found |= {records.build_key(each, *address): {} for address in addresses for each in kinds}
         for row in read_named_rows(self._databases, kind, names, min(domains) if is_one_domain else None):
-            found[self._confirm(records, kind, row)][row.domain] = row.value
+            for each_kind, value in self._list_values(records, kind, row):
+                found[self._confirm(records, each_kind, row)][row.domain] = value
         for key, values in found.items():
             if values != records.read(key):
                 self._store(records, key, values)
+
+    def _list_values(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> list[tuple[bytes, str]]:
+        """Return the kind and the value of each record that a row has a part in. Note credentials that are new."""
+        auth = self._process_context.config.auth
+        if kind != USER_RECORD or not auth.enabled:
+            return [(kind, row.value)]
+        fields, domain = subscriber_row_to_fields([*row.columns], [*row.columns.values()]), row.domain.encode()
+        realm = auth.realm.encode() or domain or normalize_domain(default_sip_domain(self._process_context))
+        query = SubscriberQuery(fields[0] or b"", realm, domain, calculate_ha1=auth.calculate_ha1)
+        credentials = encode_credentials(query, [fields])
+        if credentials != records.read(records.build_key(CREDENTIALS_RECORD, row.name, row.domain)).get(row.domain):
+            self._credential_reads.append((wall_ms(), [fields]))
+        return [(kind, row.value), (CREDENTIALS_RECORD, credentials)]
 
     def _confirm(self, records: DirectoryRecords, kind: bytes, row: DirectoryRow) -> bytes:
         """Return the key of a row, and protect the row from the removal at the end of a running full read."""
@@ -252,7 +272,9 @@ class DirectoryLoader:
 
     def _store(self, records: DirectoryRecords, key: bytes, values: ValuesByDomain) -> None:
         """Write a record. If it does not fit, make workers ask the database for every name that they do not find."""
-        if try_write_record(records.table, key, values or None):
+        table = records.table
+        has_room = table.count < table.capacity * _MAX_SHARE_WITHOUT_TRUNKS or not values or records.read(key)
+        if has_room and try_write_record(table, key, values or None):
             return
         if not self._overflowed_kinds:
             self._process_context.log.warning("user directory is full", remedy="raise [auth] cache, and restart")

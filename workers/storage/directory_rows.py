@@ -6,6 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -63,6 +64,7 @@ class DirectoryRow(NamedTuple):
     domain: str
     value: str
     profile_of: UserAddress | None = None  # the user whose profile depends on this row
+    columns: Row = MappingProxyType({})  # those of a user
 
 
 def read_page(databases: DatabaseSet, kind: bytes, after_id: int) -> list[DirectoryRow]:
@@ -117,7 +119,7 @@ def _parse_row(kind: bytes, row: Row) -> DirectoryRow:
     user = column_text(row["username"]), domain
     if kind == USER_RECORD:
         has_profile = row.get("display_name") or row.get("public_number")
-        return DirectoryRow(row["id"], *user, _read_settings(row), user if has_profile else None)
+        return DirectoryRow(row["id"], *user, _read_settings(row), user if has_profile else None, row)
     alias = column_text(row["alias_username"])
     is_presented = is_public_number(alias) and not is_public_number(user[0])
     return DirectoryRow(

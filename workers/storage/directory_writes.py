@@ -1,4 +1,4 @@
-"""Writes JSON records to the user directory and the trunk table, each of which has a single writer."""
+"""Writes JSON records to the user directory, which has a single writer."""
 
 from __future__ import annotations
 

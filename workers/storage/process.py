@@ -64,7 +64,6 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.setup import describe_missing_sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
-from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker
 from workers.storage.user_watch import UserWatch
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
@@ -170,7 +169,6 @@ class StorageProcess:
         self.virtual_ip_takeover_watcher = VirtualIpTakeoverWatcher(process_context, self.database_set)
         self.query_handler = StorageQueryHandler(process_context, self.database_set)
         self.required_table_checker = RequiredSqlTableChecker(process_context, self.database_set)
-        self.subscriber_preloader = SubscriberPreloader(process_context, self.database_set)
         self.user_cache_verifier = UserCacheVerifier(process_context, self.database_set)
         self.policy_sql_pool = PolicySqlPool(process_context, self.database_set.databases, self.query_handler)
         self.policy_sql_pool.wake_fd = self.wake_fd
@@ -197,15 +195,11 @@ class StorageProcess:
     def _setup_provisioned_data(self) -> None:
         """Set up the user directory, the replication of provisioned rows, and the check of the policy's tables."""
         self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
-        self.directory_loader = DirectoryLoader(
-            self.process_context,
-            self.database_set,
-            lambda names: self.subscriber_preloader.restore_credentials(names, int(time.time())),
-        )
+        reads = self.query_handler.subscriber_reads
+        self.directory_loader = DirectoryLoader(self.process_context, self.database_set, reads)
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
         remove_bindings = None if self.sql_only_registrar is None else self.sql_only_registrar.remove_bindings
-        reads = self.query_handler.subscriber_reads
         self.user_watch = UserWatch(self.process_context, invalidator, reads, remove_bindings)
         self.settings_writer = SettingsWriter(
             self.query_handler, self.directory_loader, self.provisioning_replicator, self.wake_fd
@@ -225,7 +219,6 @@ class StorageProcess:
             QueryKind.REFRESH_DIRECTORY: self.directory_loader.on_refresh_request,
             QueryKind.CHANGE_USER_SETTINGS: self.settings_writer.on_change_request,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
-            QueryKind.READ_STORED_HA1_ALGORITHMS: self._handle_digest_algorithm_query,
         }
         if self.sql_only_registrar is not None:
             handlers[QueryKind.REGISTER] = self.sql_only_registrar.handle_register
@@ -245,16 +238,12 @@ class StorageProcess:
 
         def commit_all() -> None:
             commit()
-            self.subscriber_preloader = SubscriberPreloader(self.process_context, self.database_set)
             self.directory_loader.restart_full_read()
             self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
             for mirrored_table in self.database_set.mirrored_tables:
                 mirrored_table.on_reload()
             if self.sql_only_registrar is not None:
                 self.sql_only_registrar.apply_settings()
-            # The old preloader is a cycle that holds megabytes in a few objects. Python counts only objects, and
-            # would hardly ever collect it.
-            gc.collect()
 
         return commit_all
 
@@ -351,8 +340,7 @@ class StorageProcess:
                     store.database.is_available()
             self.publish_status()
         has_more = (
-            self.subscriber_preloader.tick(now, int(time.time()))
-            or self.user_cache_verifier.tick(int(time.time()), self.subscriber_preloader.renewed_at)
+            self.user_cache_verifier.tick(int(time.time()))
             or self.database_set.continue_rescan_of_recovered_databases()
         )
         has_more = self.user_watch.tick() or has_more
@@ -467,8 +455,6 @@ class StorageProcess:
             self._handle_binding_loads(binding_loads)
         if users:
             self.query_handler.handle_subscriber_batch(users)
-            # A lookup without a name only waits for earlier queries.
-            self.subscriber_preloader.on_lookups(sum(1 for query in users if query.fields[0]))
         return 0 < policy_sql_count + len(users) == len(messages)
 
     def _handle_binding_loads(self, queries: list[StorageQuery]) -> None:
@@ -478,10 +464,6 @@ class StorageProcess:
 
     def _handle_directory_lookup(self, query: StorageQuery) -> None:
         self.query_handler.send_result(query, *look_up_directory_rows(self.database_set, query))
-
-    def _handle_digest_algorithm_query(self, query: StorageQuery) -> None:
-        self.query_handler.handle_query(query)
-        self.subscriber_preloader.on_digest_algorithm_query()
 
     def _handle_ul_flush_command(self, _query: StorageQuery) -> None:
         """Handle the `ul_flush` command: write all pending changes to the databases now.

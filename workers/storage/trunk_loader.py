@@ -1,4 +1,4 @@
-"""Keeps the trunk table (proxy/features/auth/trunk_records.py) equal to the database.
+"""Keeps the directory's trunk records (proxy/features/auth/trunk_records.py) equal to the database.
 
 A network's record never lists a user whose own record lacks that network, whichever write a crash follows. So the next
 read of that user can always find and remove what is outdated.
@@ -16,6 +16,7 @@ from proxy.features.auth.trunk_records import (
     BLOCK_KEY_PREFIX,
     SUMMARY_KEY,
     TENANT_KEY_PREFIX,
+    TRUNK_KEY_PREFIX,
     USER_KEY_PREFIX,
     TrunkRecords,
     TrunkSummary,
@@ -53,7 +54,7 @@ ValueT = TypeVar("ValueT")
 
 
 class TrunkLoader:
-    """The only writer of the trunk table. Its methods let the errors of the database pass."""
+    """The only writer of the trunk records. Its methods let the errors of the database pass."""
 
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet, records: TrunkRecords) -> None:
         self._process_context = process_context
@@ -119,7 +120,8 @@ class TrunkLoader:
             yield
         for batch in iter_batches(self._records.table.scan, _RECORDS_PER_STEP):
             for key, _ in batch:
-                self._remove_if_unconfirmed(key)
+                if key.startswith(TRUNK_KEY_PREFIX):
+                    self._remove_if_unconfirmed(key.removeprefix(TRUNK_KEY_PREFIX))
             yield
         self._publish_summary(self._confirmed_summary._replace(read_at=started_at))
 
@@ -179,10 +181,10 @@ class TrunkLoader:
             self._publish_summary(merged)
 
     def _publish_summary(self, summary: TrunkSummary) -> None:
-        if try_write_record(self._records.table, SUMMARY_KEY, tuple(summary)):
+        if self._try_write(SUMMARY_KEY, tuple(summary)):
             self._summary = summary
         else:
-            self._warn("trunk table is full", remedy="raise [auth] cache, and restart")
+            self._warn("user directory is full", remedy="raise [auth] cache, and restart")
 
     def _parse(self, aor: str, texts: list[str], parse: Callable[[str], ValueT], limit: int) -> Iterable[ValueT]:
         if len(texts) > limit:
@@ -195,12 +197,15 @@ class TrunkLoader:
 
     def _write(self, key: bytes, content: object) -> bool:
         """Write a record, or remove it if it is empty. Return False if it did not fit; it is then removed too."""
-        if try_write_record(self._records.table, key, content or None):
+        if self._try_write(key, content):
             return True
-        self._warn("trunk table is full", remedy="raise [auth] cache, and restart")
-        if not try_write_record(self._records.table, key, None):
-            raise ShmError("the trunk table cannot be written")
+        self._warn("user directory is full", remedy="raise [auth] cache, and restart")
+        if not self._try_write(key, None):
+            raise ShmError("the user directory cannot be written")
         return False
+
+    def _try_write(self, key: bytes, content: object) -> bool:
+        return try_write_record(self._records.table, TRUNK_KEY_PREFIX + key, {"": content} if content else None)
 
     def _warn(self, event: str, **fields: str) -> None:
         context = self._process_context

@@ -8,11 +8,11 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import ColumnElement, Connection, Executable, Table, func, or_, select
 
 from proxy.errors import SipherdError
-from proxy.features.auth.directory_records import ALIAS_RECORD, TENANT_NAME, TENANT_RECORD, decode_tenant
+from proxy.features.auth.directory_records import ALIAS_RECORD, TENANT_NAME, TENANT_RECORD, USER_RECORD, decode_tenant
 from proxy.features.auth.trunk_values import SourceAddress, is_number_block, parse_source_address, split_list
 from proxy.storage import schema
 from workers.storage.aliases import UserAddress, address_in_row, column_text
-from workers.storage.database import SqlSchemaMismatch, UnsupportedCharacters
+from workers.storage.database import SqlSchemaMismatch
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_rows import read_named_rows
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, read_user_flags
@@ -57,7 +57,8 @@ def iter_all_trunks(databases: DatabaseSet) -> Iterator[list[TrunkRow]]:
     sample = _fetch(databases, ALL_SUBSCRIBERS_QUERY.limit(1))
     conditions = [_users[column] != "" for column in TRUNK_COLUMNS if sample and column in sample[0]._fields]
     for id_range in _iter_id_ranges(databases, schema.subscriber_table) if conditions else ():
-        yield [*map(_parse_trunk, _fetch(databases, ALL_SUBSCRIBERS_QUERY.where(id_range, or_(*conditions))))]
+        rows = _fetch(databases, ALL_SUBSCRIBERS_QUERY.where(id_range, or_(*conditions)))
+        yield [_parse_trunk(row._mapping) for row in rows]
 
 
 def iter_all_blocks(databases: DatabaseSet) -> Iterator[list[BlockRow]]:
@@ -72,9 +73,9 @@ def iter_all_blocks(databases: DatabaseSet) -> Iterator[list[BlockRow]]:
 def read_named_trunks(databases: DatabaseSet, names: Sequence[str]) -> list[TrunkRow]:
     """Return the users with these names, in any domain."""
     try:
-        return [*map(_parse_trunk, _fetch(databases, ALL_SUBSCRIBERS_QUERY.where(_users.username.in_(names))))]
-    except UnsupportedCharacters:  # no row can have such a name
-        return [row for name in names if len(names) > 1 for row in read_named_trunks(databases, [name])]
+        return [_parse_trunk(row.columns) for row in read_named_rows(databases, USER_RECORD, names)]
+    except SqlSchemaMismatch:  # the policy may have the passwords
+        return []
 
 
 def read_named_blocks(databases: DatabaseSet, names: Sequence[str]) -> list[BlockRow]:
@@ -109,8 +110,7 @@ def _fetch(databases: DatabaseSet, query: Executable) -> Sequence[Any]:
         return []
 
 
-def _parse_trunk(row: Any) -> TrunkRow:
-    columns = row._mapping
+def _parse_trunk(columns: Any) -> TrunkRow:
     lists = read_trunk_lists(columns)
     return TrunkRow(
         address_in_row(columns), lists["addresses"], lists["contacts"], read_user_flags(columns)["suspended"]

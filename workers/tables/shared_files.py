@@ -167,7 +167,7 @@ class SharedTables:
     nonces: NonceTable | None  # None: authentication is disabled
     wrong_passwords: LeakyBuckets | None  # None: authentication is disabled
     user_directory: DirectoryTable | None  # None: no SQL database is used
-    trunks: DirectoryTable | None  # None: no SQL database is used, or authentication is disabled
+    released_trunks: DirectoryTable | None  # None unless the node has just been upgraded from release 1.4
     inboxes: list[InterProcessQueue | None]  # per worker slot, created on first use
     calls_of_draining_workers: list[CallIdsOfDrainingWorker | None]
     script_tables: dict[str, SharedKeyValueStore]  # script tables by name

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from proxy.features.auth.result_cache import UserCache
+from proxy.features.auth.trunk_records import is_released_table_current
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.directory_table import DirectoryTable
 from proxy.shm.leaky_buckets import LeakyBuckets
@@ -27,7 +28,7 @@ from workers.tables.persistent import open_and_resize_table, open_shared_file_or
 
 DB_QUERY_CACHE_FILE: Final = "answers.table"
 USER_DIRECTORY_FILE: Final = "directory.table"
-TRUNK_TABLE_FILE: Final = "trunks.table"
+RELEASED_TRUNKS_FILE: Final = "trunks.table"  # of release 1.4, which needs it if an upgrade is rolled back
 _NONCES_FILE: Final = "nonces.table"
 _WRONG_PASSWORDS_FILE: Final = "passwords.state"
 WRONG_PASSWORD_BUCKETS: Final = 65_536
@@ -39,8 +40,8 @@ TABLE_COUNT_IN_DOMAIN_ADDRESS_FILE: Final = 2
 DIALPLAN_CACHED_TABLE_ID: Final = 2
 _TABLE_COUNT_IN_DIALPLAN_FILE: Final = 1
 _CACHE_ENTRIES_PER_USER: Final = 1.5  # aliases and unknown names need entries too
-_DIRECTORY_RECORDS_PER_USER: Final = 3  # the user, and two aliases or an alias and its public number
-_MIN_TRUNK_RECORDS: Final = 1_000
+_DIRECTORY_RECORDS_PER_USER: Final = 5  # the settings, the credentials, an alias, a profile, and room for trunks
+_MIN_DIRECTORY_RECORDS: Final = 1_000
 
 FileT = TypeVar("FileT", NonceTable, SharedDatabaseTableCache)
 
@@ -87,9 +88,10 @@ def _open_user_directory(context: TableSetupContext) -> DirectoryTable | None:
     """Open the copy of all users and aliases; return None if no SQL database is used."""
     if not (context.config.needs_storage_process and context.config.storage.sql_urls):
         return None
-    capacity = context.config.auth.cache * _DIRECTORY_RECORDS_PER_USER
+    capacity = max(context.config.auth.cache * _DIRECTORY_RECORDS_PER_USER, _MIN_DIRECTORY_RECORDS)
     table = open_and_resize_table(context, USER_DIRECTORY_FILE, DirectoryTable, capacity)
-    release_disk_space(table)  # until a policy uses it, which a reload can bring about
+    if not context.config.auth.enabled:
+        release_disk_space(table)  # until a policy uses it, which a reload can bring about
     return table
 
 
@@ -109,13 +111,18 @@ def reserve_disk_space(table: DirectoryTable) -> None:
     os.posix_fallocate(table.arena.descriptor, 0, table.file_size_bytes)
 
 
-def _open_trunk_table(context: TableSetupContext) -> DirectoryTable | None:
-    """Open the copy of the users' source addresses, fixed contacts and blocks; None without authentication by SQL."""
-    config = context.config
-    if not (config.needs_storage_process and config.storage.sql_urls and config.auth.enabled):
-        return None
-    capacity = max(config.auth.cache, _MIN_TRUNK_RECORDS)
-    return open_and_resize_table(context, TRUNK_TABLE_FILE, DirectoryTable, capacity)
+def _open_released_trunks(context: TableSetupContext) -> DirectoryTable | None:
+    """Open release 1.4's file of trunks, or delete it and return None once the directory has taken its place."""
+    path, directory = context.directory / RELEASED_TRUNKS_FILE, context.opened_tables["user_directory"]
+    if directory is not None and context.config.auth.enabled and path.exists():
+        table = open_and_resize_table(
+            context, path.name, DirectoryTable, max(context.config.auth.cache, _MIN_DIRECTORY_RECORDS)
+        )
+        if is_released_table_current(directory, table):
+            return table
+        table.close(is_clean_shutdown=True)
+    path.unlink(missing_ok=True)
+    return None
 
 
 def _open_db_table_copies(name: str, count: int, context: TableSetupContext) -> SharedDatabaseTableCache | None:
@@ -231,9 +238,9 @@ SHARED_FILE_SPECS: Final = (
         is_persistent=True,
     ),
     SharedFileSpec(
-        "trunks",
-        TRUNK_TABLE_FILE,
-        _open_trunk_table,
+        "released_trunks",
+        RELEASED_TRUNKS_FILE,
+        _open_released_trunks,
         make_reopen_function_for_upgrade(DirectoryTable),
         is_persistent=True,
     ),

@@ -1,6 +1,6 @@
 """A worker's access to users, domains, addresses and the dialplan in the database.
 
-Users and aliases are queried one at a time. The domain, address and dialplan lists are loaded by
+Users and aliases come from the directory. The domain, address and dialplan lists are loaded by
 the first worker and published to all; each checks for changes once a second. A worker starts
 serving once it has the lists and the stored bindings are loaded, or can be on demand. After that, it processes long
 lists in small steps and handles messages in between.
@@ -124,7 +124,9 @@ class AuthDataLoader:
         """
         self.is_worker_serving = True
         has_blocks = self._trunks is not None and bool(self._trunks.summary.block_lengths)
-        publish_directory_demand(self.process_context, has_blocks or UserDirectory in self.worker.features)
+        features = self.worker.features
+        has_passwords = Authentication in features and features[UserLookup].directory is not None
+        publish_directory_demand(self.process_context, has_blocks or has_passwords or UserDirectory in features)
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             if self.worker.now >= self.next_query_at_by_table[list_id]:
                 self.query_table(list_id)
@@ -382,6 +384,7 @@ def setup_database_access(
     trunks = None
     if (records := open_directory_records(process_context)) is not None:
         directory = worker.features[UserDirectory] = UserDirectory(worker, records, send_query, records.use_domain)
+        worker.features[UserLookup].directory = records
         if (trunk_records := open_trunk_records(process_context)) is not None:
             trunks = TrunkAccounts(worker, trunk_records, directory)
     if tables.nonces is not None:

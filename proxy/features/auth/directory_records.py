@@ -1,7 +1,7 @@
-"""The records of the user directory: a copy of all tenants, users and aliases.
+"""The records of the user directory: the node's one copy of the tenants, the users with their credentials, and aliases.
 
-The cache of credentials holds what was looked up, so it cannot tell that a number is nobody's. The directory is
-complete, and can. Only the storage process writes it (workers/storage/directory_loader.py).
+It is complete, so unlike a cache it can tell that a number is nobody's. trunk_records.py describes its indexes of
+networks and number blocks. Only the storage process writes it (workers/storage/directory_loader.py).
 
 A key is the kind of record and a name. A short name is followed by its domain, because every tenant may have it. The
 payload is a JSON object with a text for each domain.
@@ -16,6 +16,7 @@ import orjson
 from proxy.shm.directory_table import DirectoryTable
 
 USER_RECORD: Final = b"s"  # the settings as they are stored
+CREDENTIALS_RECORD: Final = b"c"  # see directory_results.py
 ALIAS_RECORD: Final = b"a"  # the owner's AoR
 PROFILE_RECORD: Final = b"p"  # a `Profile`; none if the user's name says it all
 TENANT_RECORD: Final = b"t"  # a `TenantRecord`

@@ -1,4 +1,4 @@
-"""Shared-memory cache of user query results (credentials, aliases, URIs).
+"""Shared-memory cache of the user queries that the directory cannot serve, such as those to a password source.
 
 Record layout, with sizes in bytes and times in wall-clock seconds:
 

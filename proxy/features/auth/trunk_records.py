@@ -1,6 +1,7 @@
-"""The records of the trunk table: a complete copy of the users' source addresses, fixed contacts and number blocks.
+"""The directory's records of the users' source addresses, fixed contacts and number blocks.
 
-Only the storage process writes it (workers/storage/trunk_loader.py). Each payload is JSON:
+Only the storage process writes them (workers/storage/trunk_loader.py). Each key follows `TRUNK_KEY_PREFIX`, and each
+value is the only member of a JSON object, like any record of the directory:
 
     u + AoR       the user's source addresses, and the fixed contacts unless the user is suspended
     n + network   a tech prefix and an AoR for each user who has this network
@@ -21,6 +22,7 @@ from proxy.features.auth.trunk_values import SourceAddress
 from proxy.shm.directory_table import DirectoryTable
 from proxy.sip.address import parse_address
 
+TRUNK_KEY_PREFIX: Final = b"T"
 USER_KEY_PREFIX: Final = b"u"
 NETWORK_KEY_PREFIX: Final = b"n"
 BLOCK_KEY_PREFIX: Final = b"b"
@@ -54,16 +56,23 @@ class TrunkSummary(NamedTuple):
 
 
 class TrunkRecords:
-    """One process's view of the trunk table. `use_domain` is the setting in `[auth]`."""
+    """One process's view of the trunk records. `use_domain` is the setting in `[auth]`.
 
-    def __init__(self, table: DirectoryTable, use_domain: bool) -> None:
+    `released_table` is release 1.4's own file for them. After an upgrade, it serves until the directory has them.
+    """
+
+    def __init__(self, table: DirectoryTable, use_domain: bool, released_table: DirectoryTable | None = None) -> None:
         self.table = table
         self.use_domain = use_domain
+        self._released_table = released_table
 
     def read(self, key: bytes) -> Any:
         """Return a record, or None."""
-        payload = self.table.read(key)
-        return None if payload is None else orjson.loads(payload)
+        if self._released_table is not None:
+            if is_released_table_current(self.table, self._released_table):
+                return orjson.loads(self._released_table.read(key) or b"null")
+            self._released_table = None
+        return _read_record(self.table, key)
 
     def read_summary(self) -> TrunkSummary:
         """Return the summary, which is empty until the database has been read."""
@@ -103,6 +112,18 @@ class TrunkRecords:
             return []
         keys = (build_block_key(number[:length] + "*") for length in summary.block_lengths if length <= len(number))
         return [owners for key in keys if (owners := self.read(key))]
+
+
+def _read_record(table: DirectoryTable, key: bytes) -> Any:
+    payload = table.read(TRUNK_KEY_PREFIX + key)
+    return None if payload is None else orjson.loads(payload)[""]
+
+
+def is_released_table_current(directory: DirectoryTable, released_table: DirectoryTable) -> bool:
+    """Return True if release 1.4's file of trunks has a later full read of the database than the directory."""
+    summaries = orjson.loads(released_table.read(SUMMARY_KEY) or b"null"), _read_record(directory, SUMMARY_KEY)
+    released_at, read_at = (float(summary[0]) if summary else 0.0 for summary in summaries)
+    return released_at > read_at
 
 
 def build_user_record(aor: str, addresses: list[SourceAddress], contacts: list[str]) -> list[Any] | None:

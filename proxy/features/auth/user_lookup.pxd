@@ -1,4 +1,6 @@
 cimport cython
+from proxy.features.auth.directory_records cimport DirectoryRecords
+from proxy.features.auth.directory_results cimport read_directory_result
 from proxy.features.auth.result_cache cimport CachedUserQueryResult, UserCache
 from proxy.features.auth.user_queries cimport UserQuery
 from proxy.core.context cimport WorkerContext
@@ -18,6 +20,7 @@ cdef class PendingUserQuery(AsyncOperation):
 cdef class UserLookup:
     cdef readonly WorkerContext worker
     cdef public UserCache user_cache
+    cdef public DirectoryRecords directory
     cdef readonly object user_query_sender
     cdef readonly object other_workers_notifier
     cdef readonly dict waiters_by_cache_key
@@ -28,8 +31,11 @@ cdef class UserLookup:
     cdef long long second_of_forced_refresh_count
     cdef int forced_refresh_count
 
-    @cython.locals(now="long long", result=CachedUserQueryResult)
+    @cython.locals(now="long long", result=CachedUserQueryResult, latest=CachedUserQueryResult, is_due=bint)
     cpdef CachedUserQueryResult get_cached(self, UserQuery query)
+    cdef CachedUserQueryResult _read_directory(self, UserQuery query)
+    @cython.locals(stored=CachedUserQueryResult)
+    cdef CachedUserQueryResult _select_latest(self, UserQuery query, CachedUserQueryResult cached)
     cpdef _query_unless_in_progress(self, UserQuery query, CachedUserQueryResult cached_result)
     cpdef bint _try_reserve_query(self, bytes key) except *
     cpdef _start_query(self, UserQuery query)

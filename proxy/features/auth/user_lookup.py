@@ -1,4 +1,6 @@
-"""Asynchronous user lookup: from the shared cache, else by one shared database query.
+"""Asynchronous user lookup: from the directory, else by one shared database query whose result is cached.
+
+A cached result takes precedence while it is fresh, because it is newer: a wrong password causes such a query.
 
 While the database is down, cached users stay valid for longer (`stale_seconds`) and do not wait;
 uncached users get 503, never 403. A statement that the database rejects fails only that query and
@@ -13,6 +15,8 @@ from typing import Protocol
 from proxy.core.async_operations import TIMED_OUT, AsyncOperation, TimedOutResult
 from proxy.core.context import WorkerContext
 from proxy.features.auth.directory import UserDirectory
+from proxy.features.auth.directory_records import DirectoryRecords
+from proxy.features.auth.directory_results import read_directory_result
 from proxy.features.auth.result_cache import (
     RESULT_FOUND,
     RESULT_NOT_FOUND,
@@ -98,6 +102,7 @@ class UserLookup:
     ) -> None:
         self.worker = worker
         self.user_cache = user_cache
+        self.directory: DirectoryRecords | None = None  # None if the passwords come from the policy
         self.user_query_sender = user_query_sender
         self.other_workers_notifier = other_workers_notifier
         self.waiters_by_cache_key: dict[bytes, list[AsyncOperation]] = {}
@@ -115,15 +120,27 @@ class UserLookup:
         now = self.worker.wall
         result = self.user_cache.get_result(query.cache_key)
         if self.user_cache.is_fresh(result, now):
-            if self.user_cache.needs_refresh(result, now) and self.worker.now >= self.queries_paused_until:
+            is_due = self.user_cache.needs_refresh(result, now) and self.worker.now >= self.queries_paused_until
+            if is_due and self._read_directory(query) is None:
                 self._query_unless_in_progress(query, result)
             return result
-        if self.is_db_down and self.user_cache.is_usable_while_db_down(result, now):
+        latest = self._select_latest(query, result)
+        if self.user_cache.is_fresh(latest, now):
+            return latest
+        if self.is_db_down and self.user_cache.is_usable_while_db_down(latest, now):
             if self.worker.now >= self.queries_paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
                 self._query_unless_in_progress(query, result)
-            return result
+            return latest
         return None
+
+    def _read_directory(self, query: UserQuery) -> CachedUserQueryResult | None:
+        return None if self.directory is None else read_directory_result(self.directory, query)
+
+    def _select_latest(self, query: UserQuery, cached: CachedUserQueryResult) -> CachedUserQueryResult:
+        """Return the directory's result for a query, unless it has none or the cached one is newer."""
+        stored = self._read_directory(query)
+        return cached if stored is None or cached.result_received_at > stored.result_received_at else stored
 
     def may_refresh_before_expiry(self, cached_result: CachedUserQueryResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
@@ -165,7 +182,7 @@ class UserLookup:
             result = await self.wait_for_result(query)
             if result is not None:
                 return result
-        result, now = self.user_cache.get_result(query.cache_key), self.worker.wall
+        result, now = self._select_latest(query, self.user_cache.get_result(query.cache_key)), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
         is_usable = self.user_cache.is_fresh(result, now) or self.user_cache.is_usable_while_db_down(result, now)
         return result if is_usable else None
@@ -195,7 +212,7 @@ class UserLookup:
         is_queried = key in self.keys_queried_by_this_worker
         if not is_queried:
             cached = self.user_cache.get_result(key)
-            # Storage may just have cached the result by preloading, which sends no notification.
+            # The other worker's notification may have preceded this request.
             if cached.result_received_at >= cached.last_query_sent_at and self.user_cache.is_fresh(
                 cached, self.worker.wall
             ):

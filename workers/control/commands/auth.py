@@ -7,7 +7,9 @@ from ipaddress import ip_network
 from typing import Any, Final
 
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
-from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
+from proxy.features.auth.directory_results import read_directory_result
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, CachedUserQueryResult, UserCache
+from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.features.policy_tools.dialplan import Dialplan
 from workers.control.commands.command import (
     NOT_FOUND,
@@ -112,6 +114,7 @@ class AccessCommands(CommandGroup):
             self._get_subscriber_cache().get_result(key)
             for key in subscriber_cache_keys(self._process_context.config, user, realm)
         ]
+        cached_results += self._read_directory(user, realm)
         entry = next(
             (cached_result for cached_result in cached_results if cached_result.lookup_status == RESULT_FOUND),
             cached_results[0],
@@ -145,18 +148,25 @@ class AccessCommands(CommandGroup):
         """
         if not invalidate_peer_credentials(self._process_context, user, realm, bool(removed)):
             raise CommandError(_UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
+        was_in_directory = bool(self._read_directory(user, realm))
         self._refresh_directory(user, realm)
         if user:
-            if not sum(
-                [
-                    self._get_subscriber_cache().invalidate(key)
-                    for key in user_cache_keys(self._process_context.config, user, realm)
-                ]
-            ):
+            keys = user_cache_keys(self._process_context.config, user, realm)
+            if not any([was_in_directory, *map(self._get_subscriber_cache().invalidate, keys)]):
                 raise CommandError(NOT_FOUND, "User not cached")
             return "OK"
         clear_subscriber_cache(self._process_context, self._get_subscriber_cache())
         return "OK"
+
+    def _read_directory(self, user: str, realm: str) -> list[CachedUserQueryResult]:
+        """Return the directory's credentials of a user, for each domain that a realm may stand for."""
+        config, records = self._process_context.config, open_directory_records(self._process_context)
+        auth, name = config.auth, user.encode()
+        domains = config.node.domains if realm == auth.realm else (realm.lower(),)
+        queries = [
+            SubscriberQuery(name, realm.encode(), x.encode(), auth.use_domain, auth.calculate_ha1) for x in domains
+        ]
+        return [] if records is None else [x for query in queries if (x := read_directory_result(records, query))]
 
     def _refresh_directory(self, user: str, realm: str) -> None:
         """Ask the storage process to read a user or all users into the directory, and wait a limited time for that."""

@@ -6,19 +6,25 @@ import errno
 import random
 import sqlite3
 import time
+from collections import deque
 from contextlib import closing
 
 import pytest
 
 from proxy.features.auth.directory_records import ALIAS_RECORD, PROFILE_RECORD, USER_RECORD
+from proxy.features.auth.directory_results import read_directory_result
+from proxy.features.auth.trunk_records import SUMMARY_KEY
+from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.limits.counters import INVALID_USER_SETTINGS
+from proxy.shm.directory_table import DirectoryTable
 from tests.support.storage.sqlite_database import empty_database
 from workers.control.node_warnings import UserDirectoryWatch
-from workers.runtime.user_directory import open_directory_records, publish_directory_demand
+from workers.runtime.user_directory import open_directory_records, open_trunk_records, publish_directory_demand
 from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
+from workers.storage.directory_writes import try_write_record
 from workers.tables.users import release_disk_space
 
 ADDRESSES = [(name, domain) for name in ("100", "bob", "Bob", "+49301", "+49302", "4930333") for domain in "abc"]
@@ -28,7 +34,11 @@ FULL_READ_S = 480
 class Node:
     def __init__(self, context):
         self.context, self.databases, self.now = context, DatabaseSet(context), time.monotonic()
-        self.loader, self.records = DirectoryLoader(context, self.databases), open_directory_records(context)
+        self.reads = deque()
+        self.loader, self.records = (
+            DirectoryLoader(context, self.databases, self.reads),
+            open_directory_records(context),
+        )
         publish_directory_demand(context, True)
 
     def execute(self, statement, *values):
@@ -62,14 +72,19 @@ def use_domain():
 
 
 @pytest.fixture
-def config(tmp_path, use_domain):
+def auth():
+    return {"enabled": False}
+
+
+@pytest.fixture
+def config(tmp_path, use_domain, auth):
     (tmp_path / "users.db").write_bytes(empty_database())
     return Config.model_validate(
         {
             "node": {"domains": ["a"], "runtime_dir": tmp_path},
             "location": {"capacity": 100},
             "storage": {"urls": [f"sqlite:///{tmp_path}/users.db"]},
-            "auth": {"enabled": True, "cache": 64, "use_domain": use_domain},
+            "auth": {"cache": 64, "use_domain": use_domain, **auth},
         }
     )
 
@@ -161,17 +176,17 @@ def test_long_import_does_not_block_the_loader(node):
 
 def test_full_directory_never_says_that_a_user_is_nobody(node):
     node.run()
-    names = [f"user{number}" for number in range(250)]
+    names = [f"user{number}" for number in range(1_000)]
     node.execute("INSERT INTO subscriber (username, domain) VALUES " + ", ".join(["(?, 'a')"] * len(names)), *names)
     for _ in range(2):
         node.run(FULL_READ_S)
         assert {*map(node.get, names)} <= {"", "unknown"}
         assert node.get("nobody") == "unknown"
-    assert [*map(node.get, names)].count("") > 180
+    assert [*map(node.get, names)].count("") > 880
     node.execute("DELETE FROM subscriber WHERE id <= 150")
     node.run(FULL_READ_S)
     node.run(FULL_READ_S)
-    assert [*map(node.get, names)] == [None] * 150 + [""] * 100
+    assert [*map(node.get, names)] == [None] * 150 + [""] * 850
 
 
 def test_directory_is_not_trusted_after_the_policy_stopped_using_it(node):
@@ -193,7 +208,7 @@ def test_status_warns_of_invalid_settings_for_an_hour_and_of_a_full_directory(no
     node.context.tables.process_table.counters(0).add(INVALID_USER_SETTINGS, 1)
     for now in (10, 3_609):
         assert "sipherd user check" in next(watch.find_warnings(now))
-    node.execute("INSERT INTO subscriber (username) VALUES " + ", ".join(["(?)"] * 250), *range(250))
+    node.execute("INSERT INTO subscriber (username) VALUES " + ", ".join(["(?)"] * 1_000), *range(1_000))
     node.run(FULL_READ_S)
     (warning,) = watch.find_warnings(3_610)
     assert "raise [auth] cache" in warning
@@ -225,3 +240,50 @@ def test_directory_stays_empty_while_the_disk_is_full(node, monkeypatch):
     assert (node.get("bob"), node.records.table.count) == ("unknown", 0)
     node.run(1)
     assert node.get("bob") == "{}"
+
+
+@pytest.mark.parametrize("use_domain", [True, False])
+@pytest.mark.parametrize("auth", [{"enabled": True}, {"enabled": True, "calculate_ha1": True, "realm": "office"}])
+def test_credentials_are_those_that_a_query_would_return(node, use_domain):
+    chance, settings, stored = random.Random(1), node.context.config.auth, {}
+    node.run()
+    for step in range(150):
+        name, domain = address = chance.choice(ADDRESSES[:9])
+        node.write(USER_RECORD, name, domain, None)
+        stored.pop(address, None)
+        if step % 3:
+            stored[address] = values = name, domain, f"secret {step}", f"{step:032}"
+            node.execute("INSERT INTO subscriber (username, domain, password, ha1) VALUES (?, ?, ?, ?)", *values)
+        node.loader.mark_changed([address] if step % 2 else [])
+        node.run(0 if step % 2 else FULL_READ_S)
+        for name, domain in ADDRESSES[:9]:
+            realm = (settings.realm or domain).encode()
+            query = SubscriberQuery(name.encode(), realm, domain.encode(), use_domain, settings.calculate_ha1)
+            rows = [each for key, each in stored.items() if key[0] == name and (key[1] == domain or not use_domain)]
+            expected = query.encode_result_rows([[text.encode() for text in row] for row in rows])
+            result = read_directory_result(node.records, query)
+            is_ambiguous = len(rows) > 1 and (name, domain) not in stored
+            assert (result and result.encoded_rows) == (None if is_ambiguous else expected)
+    assert len(node.reads) == 100  # each new password once, so that a phone that uses it keeps its binding
+
+
+@pytest.mark.parametrize("auth", [{"enabled": True}])
+def test_full_directory_has_room_for_a_new_trunk(node):
+    node.execute("INSERT INTO subscriber (username) VALUES " + ", ".join(["(?)"] * 600), *range(600))
+    node.run()
+    node.execute("INSERT INTO subscriber (username, domain, contacts) VALUES ('pbx', 'a', 'sip:192.0.2.1')")
+    node.loader.mark_changed([("pbx", "a")])
+    node.run()
+    assert (node.get("pbx"), open_trunk_records(node.context).get_contacts(b"pbx@a")) == ("unknown", ["sip:192.0.2.1"])
+
+
+@pytest.mark.parametrize("auth", [{"enabled": True}])
+def test_trunks_of_release_1_4_serve_until_the_directory_has_them(node, tmp_path):
+    released = node.context.tables.released_trunks = DirectoryTable.create(str(tmp_path / "trunks.table"), 100)
+    try_write_record(released, SUMMARY_KEY, [time.time() - 1, [], [], True])
+    try_write_record(released, b"upbx@a", [[], ["sip:old"], "pbx@a"])
+    trunks = open_trunk_records(node.context)
+    assert (trunks.read_summary().has_contacts, trunks.get_contacts(b"pbx@a")) == (True, ["sip:old"])
+    node.execute("INSERT INTO subscriber (username, domain, contacts) VALUES ('pbx', 'a', 'sip:new')")
+    node.run()
+    assert trunks.get_contacts(b"pbx@a") == ["sip:new"]

@@ -27,8 +27,6 @@ from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.encoding.rows import dialog_record_to_sql_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.auth.result_cache import RESULT_FOUND
-from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits import counters as counter_ids
 from proxy.limits.bounds import MAX_SQL_RESULT_BYTES, MAX_SQL_ROWS
@@ -75,7 +73,6 @@ from workers.storage import (
     policy_sql_pool,
     process,
     row_writer,
-    subscriber_preload,
 )
 from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.circuit_breaker import DatabaseUnavailable
@@ -598,12 +595,11 @@ def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeyp
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime", "auth": True}])
 def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
-    """The work is changes, row rescans, queries, and subscriber preloading after a query burst."""
+    """The work is changes, row rescans and queries."""
     context, names = storage.context, "abcde"
     for module, name, value in (
         (process, "MAX_TABLE_CHANGES_PER_TICK", 2),
         (process, "MAX_QUERIES_PER_TICK", 4),
-        (subscriber_preload, "MIN_LOOKUPS_FOR_PRELOAD", 6),
     ):
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr("workers.storage.mirror.ROWS_PER_RESCAN_STEP", 1)
@@ -617,10 +613,9 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     phones.start_rescan(), storage.advance()
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
-    user_cache, keys = get_subscriber_cache(context, context.tables.access_control_tables), []
+    user_cache = get_subscriber_cache(context, context.tables.access_control_tables)
     context.tables.storage_query_inbox.push(0, b"", 0, b"no query")
     for number, name in enumerate(user.encode() for user in names):
-        keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
         query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
         context.tables.storage_query_inbox.push(0, b"", 0, encode_storage_query(query))
     storage.advance()
@@ -630,8 +625,6 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         context.tables.process_table.counter_total(counter_ids.QUERIES_TO_STORAGE_PROCESS),
         user_cache.table.count,
     ) == (6, 0)
-    storage.query(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
-    assert {user_cache.get_result(key).lookup_status for key in keys} == {RESULT_FOUND}
 
 
 def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):

@@ -1,4 +1,4 @@
-"""The trunk table agrees with the database, whatever the order of changes, full reads and crashes."""
+"""The trunk records agree with the database, whatever the order of changes, full reads and crashes."""
 
 from __future__ import annotations
 
