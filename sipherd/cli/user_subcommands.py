@@ -29,7 +29,9 @@ ASSIGNMENTS_ARGUMENT: Final = declare_argument(
 NAME_ARGUMENT: Final = declare_argument("name", help="the name; '' removes it")
 PUBLIC_NUMBER_ARGUMENT: Final = declare_argument("number", help="a public number; '' removes the choice")
 _FORCE_ARGUMENT: Final = declare_argument(
-    "--force", action="store_true", help="accept a domain that is not served, or a number that another tenant has"
+    "--force",
+    action="store_true",
+    help="keep the notation, and accept a domain that is not served or another tenant's number",
 )
 
 
@@ -49,7 +51,7 @@ def list_users(as_json: bool, config: Path) -> None:
 
 @register_subcommand("user show", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
 def show_user(user: str, as_json: bool, config: Path) -> None:
-    """Show a user's state, numbers, phones, calls and settings. Any of the numbers finds the user too."""
+    """Show a user's state, numbers, phones, calls and settings. Any of the numbers, in any notation, finds the user."""
     with _opening_account(user, False, config) as account:
         report = account.load(by_number=True).describe() | account.describe_settings()
     if as_json:

@@ -85,6 +85,17 @@ def test_stored_name_is_presented_as_text_unless_the_call_is_withheld(site):
     assert read_header(site.bob, "From") == [f'"Anonymous" <{ANONYMOUS}>']
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_removed_user_whose_phone_is_still_registered_forwards_no_call(tmp_path, is_removed):
+    line = 'await request.find_user("100")\n        await request.relay_to("car'
+    site = MinimalSite(tmp_path / "site", README.replace('await request.relay_to("car', line))
+    site.bob.status, site.bob.response_contact = 302, f"sip:{LANDLINE}@example.com"
+    if is_removed:
+        del site.kit.users.passwords[f"{BOB}@example.com"]
+    site.desk.dial(BOB)
+    assert bool(site.carrier.requests("INVITE")) != is_removed
+
+
 def test_carrier_gets_the_public_number_of_a_transferor(site):
     assert site.desk.register() == 200
     site.spare.dial(DESK, "Allow: INVITE, ACK, BYE")

@@ -10,6 +10,7 @@ from pydantic import ValidationError
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_settings import InvalidSettings, SettingValues
+from workers.provisioning.account_names import remove_spaces
 from workers.provisioning.damaged_cells import check_name, check_setting, without_null
 from workers.provisioning.problems import problem_from_validation_error
 from workers.provisioning.settings_text import format_setting, load_settings_schema, parse_setting
@@ -33,11 +34,14 @@ class AccountCells:
         self.setting_columns = [_SETTING_PREFIX + name for name in (self._schema.field_names if self._schema else ())]
         self._text_columns = text_columns
         self._flags = flags
+        self._config = config
 
     def parse(self, record: CsvRow) -> dict[str, Any]:
         """Return the fields of a row, or raise SipherdError."""
         cells = record.cells
         fields: dict[str, Any] = {x: without_null(cells[x]) for x in self._text_columns if x in cells}
+        if "number" in fields:
+            fields["number"] = remove_spaces(fields["number"], self._config)
         for column, cell in fields.items():
             (check_name if column == "number" else check_setting)(cell, column)
         for flag in self._flags:

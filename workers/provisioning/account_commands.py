@@ -52,6 +52,7 @@ class AccountCommands:
         self._send = send
         self._report = report
         self._record: RecordJson = {}
+        self._written_ids: list[str] = []  # as the last change has stored them
         self._warnings: set[str] = set()
         with explaining_problems():
             self.id = self.store_class.normalize_record_id(name, config)
@@ -112,7 +113,9 @@ class AccountCommands:
         changes, committed = ChangedRecords(), None
 
         def write(connection: Connection) -> None:
-            write_records(connection, self._config, build_request(connection), changes)
+            request = build_request(connection)
+            write_records(connection, self._config, request, changes)
+            self._written_ids = [entry.id for entry in request.records_to_put]
             check(changes)
 
         try:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
 from proxy.features.auth.directory_records import is_public_number
 from proxy.features.auth.user_settings import InvalidSettings, decode_settings, merge_settings
+from workers.provisioning.account_names import read_new_name, remove_spaces
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import SettingsCheck
 from workers.settings.sections import Config
@@ -17,10 +18,19 @@ NO_SETTINGS_TEXT: Final = "the policy declares no settings: decorate a pydantic 
 _VISUAL_SEPARATOR: Final = re.compile(r"[- ()./]")
 
 
-def parse_public_number(text: str, config: Config, location: FieldPath) -> str:
-    """Return a public number as it is stored, or "" for an empty text. Raise ApiProblem if it is none."""
-    number = _VISUAL_SEPARATOR.sub("", text)
-    if text and not is_public_number(number):
+def parse_public_number(text: str, stored: Collection[str], config: Config, location: FieldPath) -> str:
+    """Return a public number as it is to be stored, or "" for an empty text. Raise ApiProblem if it is none.
+
+    A number that the account has `stored` already keeps its notation.
+    """
+    if not text or (text in stored and is_public_number(text)):
+        return text
+    try:
+        number = read_new_name(text, config, is_forced=False)
+    except ValueError as error:
+        raise make_invalid_value_error((*location, "number"), str(error)) from None
+    number = _VISUAL_SEPARATOR.sub("", remove_spaces(number, config))
+    if not is_public_number(number) or (config.service.country and not number.startswith("+")):
         raise make_invalid_value_error((*location, "number"), f"{text} is not a public number: write + and its digits")
     return number
 

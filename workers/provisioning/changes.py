@@ -47,10 +47,11 @@ class WriteCounts(NamedTuple):
 def write_records(connection: Connection, config: Config, write: WriteRequest, changes: ChangedRecords) -> WriteCounts:
     """Validate and store changes, and note in `changes` what the servers must apply and audit after the commit.
 
-    Raise ApiProblem if a record is rejected. The caller must then roll the transaction back.
+    The ids in `write` become the stored ones. Raise ApiProblem if a record is rejected; the caller must then roll back.
     """
     store = write.store_class(connection, config, changes)
     store.check_settings, store.on_progress = write.check_settings, write.on_progress
+    write.records_to_put = store.resolve_ids(write.records_to_put)
     for entry in write.records_to_put if write.is_create_only else ():
         if store.get(entry.id) is not None:
             detail = f"{entry.id} already exists."

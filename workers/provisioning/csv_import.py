@@ -17,6 +17,7 @@ from sqlalchemy import Connection, select
 from proxy.errors import SipherdError
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
+from workers.provisioning.account_names import read_existing_name, remove_spaces
 from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.damaged_cells import check_name, without_null
 from workers.provisioning.models import HOST_REGEX
@@ -176,7 +177,9 @@ class CsvImport(ABC):
         name, domain = without_null(record.cells[column]), without_null(record.cells.get(domain_column, ""))
         if not name:
             raise SipherdError(f"the {column} is empty")
-        self._add_warning(check_name(name.partition("@")[0], column), record)
+        name = remove_spaces(name, self._config)
+        warning = check_name(local_part := name.partition("@")[0], column)
+        self._add_warning(warning if read_existing_name(local_part, self._config) == local_part else "", record)
         self._warn_of_unusual_characters(record, column)
         if not domain and column == "username" and name in self._users_without_domain:
             return name, ""

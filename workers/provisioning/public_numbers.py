@@ -44,6 +44,27 @@ def find_taken_number(connection: Connection, addresses: Collection[UserAddress]
     return None
 
 
+def find_number_owner(connection: Connection, names: list[str], domain: str) -> str:
+    """Return the AoR of the user who has one of these names, or a block with it; or "".
+
+    A public number is found in any domain, and any other name only in `domain`.
+    """
+    prefixes = (f"{name[:length]}*" for name in names for length in range(len(name), 0, -1))
+    candidates = [*names, *filter(is_number_block, prefixes)]
+    users, aliases = schema.subscriber_table.c.username, schema.dbaliases_table.c.alias_username
+    owners = {
+        address_in_row(row, prefix): "@".join(address_in_row(row))
+        for column, prefix in ((users, ""), (aliases, "alias_"))
+        for rows in read_rows_by_name(connection, column, candidates).values()
+        for row in rows
+    }
+    for name in candidates:
+        elsewhere = [owners[each] for each in sorted(owners) if each[0] == name and is_public_number(name.rstrip("*"))]
+        if owner := owners.get((name, domain)) or next(iter(elsewhere), ""):
+            return owner
+    return ""
+
+
 def describe_taken_main_number(connection: Connection, number: str, domain: str) -> str:
     """Return why a tenant cannot have the main number that was just written for it, or ""."""
     names = [number, *filter(is_number_block, (f"{number[:length]}*" for length in range(len(number), 0, -1)))]

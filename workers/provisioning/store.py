@@ -87,6 +87,14 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
         """
         return record_id
 
+    def resolve_ids(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> Sequence[ApiWriteOperation[BodyT]]:
+        """Return the entries with the ids under which they are to be stored."""
+        return entries
+
+    def find(self, record_id: str) -> RecordJson | None:
+        """Return the record that a write with this id would change, or None."""
+        return self.get(record_id)
+
     @abstractmethod
     def get(self, record_id: str) -> RecordJson | None:
         """Return a record, or None if it does not exist."""

@@ -107,7 +107,7 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
         body, location = entry.body, entry.location_in_batch
         given = {
             "name": body.name or None,
-            "number": parse_public_number(body.number, self.config, location) or None,
+            "number": parse_public_number(body.number, [row.get("number") or ""], self.config, location) or None,
             "suspended": 1 if body.suspended else None,
         }
         values: dict[str, Any] = {

@@ -7,13 +7,15 @@ from functools import partial
 from typing import Any, Final, Self
 
 from pydantic import TypeAdapter
-from sqlalchemy import Connection, inspect
+from sqlalchemy import Connection
 
 from proxy.errors import SipherdError
 from proxy.features.auth.trunk_values import is_number_block, parse_fixed_contact, parse_source_address
 from workers.provisioning.account_commands import AccountCommands, explaining_problems
+from workers.provisioning.account_names import list_meanings, remove_spaces
 from workers.provisioning.changes import WriteRequest
 from workers.provisioning.models import Alias, User, UserId
+from workers.provisioning.public_numbers import find_number_owner
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
 from workers.provisioning.tenant_store import read_tenant
 from workers.provisioning.trusted_overlap import find_trusted_overlap
@@ -33,26 +35,21 @@ class UserAccount(AccountCommands):
     body_model = User
 
     def load(self, by_number: bool = False) -> Self:
-        """Read the user, or raise SipherdError if there is none. With `by_number`, the name may be an alias."""
+        """Read the user, or raise SipherdError if there is none. With `by_number`, any of its numbers will do."""
         self._record = self._read(lambda connection: self._find(connection, by_number))
         self.id = self._record["id"]
         return self
 
     def _find(self, connection: Connection, by_number: bool) -> RecordJson:
         users = UserStore(connection, self._config, ChangedRecords())
-        if record := users.get(self.id):
+        if record := users.find(self.id):
             return record
-        has_aliases = inspect(connection).has_table(AliasStore.table_name)
-        aliases = AliasStore(connection, self._config, ChangedRecords())
-        alias = aliases.get(self.id) if has_aliases else None
         name, _, domain = self.id.rpartition("@")
-        if has_aliases and alias is None and name.removeprefix("+").isdigit():
-            blocks = (f"{name[:length]}*" for length in range(len(name), 0, -1))
-            alias = next(filter(None, (aliases.get(f"{x}@{domain}") for x in blocks if is_number_block(x))), None)
-        if alias and by_number and (record := users.get(alias["user"])):
+        owner = find_number_owner(connection, list_meanings(name, self._config), domain)
+        if owner and by_number and (record := users.get(owner)):
             return record
         others = [f"{name}@{domain}" for domain in self._config.node.domains if users.get(f"{name}@{domain}")]
-        hint = f": it is a number of {alias['user']}" if alias else "".join(f", but {x} does" for x in others[:1])
+        hint = f": it is a number of {owner}" if owner else "".join(f", but {x} does" for x in others[:1])
         raise SipherdError(f"user {self.id} does not exist{hint}")
 
     def describe(self) -> dict[str, Any]:
@@ -105,6 +102,7 @@ class UserAccount(AccountCommands):
         values: dict[str, Any] = {"no_password": True} if password is None else {"password": password}
         values |= fields | ({"pbx": True} if is_pbx else {})
         has_changed = self._change(lambda _: self._build_put(force=is_forced, **values), check)
+        (self.id,) = self._written_ids
         self._report.say(f"{self.id} is added." if has_changed else f"{self.id} exists already.")
 
     def remove(self) -> None:
@@ -200,9 +198,12 @@ class UserAccount(AccountCommands):
             self._require_served_domain(alias)
         entry = ApiWriteOperation(alias, Alias.model_construct(None, user=self.id, force=is_forced))
         self._change(lambda _: WriteRequest(AliasStore, [entry]))
+        (alias,) = self._written_ids
         script = self._config.routing.script
         texts = [path.read_bytes() for path in {script, *script.parent.glob("*.py")} if path.is_file()]
-        if not any(name in text for name in _ALIAS_LOOKUP_METHODS for text in texts):
+        if not self._config.service.country and not any(
+            name in text for name in _ALIAS_LOOKUP_METHODS for text in texts
+        ):
             self._report.warn(f"{script} ignores further numbers: call lookup_number() in place of lookup()")
         if is_number_block(name) and not self._record["pbx"]:
             self._report.warn(f"{self.id} is no PBX account, so it does not learn the extension: see `user add --pbx`")
@@ -228,9 +229,11 @@ class UserAccount(AccountCommands):
     def _parse_number(self, number: str) -> str:
         text = number if "@" in number else f"{number}@{self._record['domain']}"
         try:
-            return AliasStore.normalize_record_id(TypeAdapter(UserId).validate_python(text), self._config)
+            return AliasStore.normalize_record_id(
+                TypeAdapter(UserId).validate_python(remove_spaces(text, self._config)), self._config
+            )
         except ValueError:
-            raise SipherdError(f"{number!r} is not a number: write it as it is dialled, without spaces") from None
+            raise SipherdError(f"{number!r} is not a number: write it with + and the country code") from None
 
     def _require_served_domain(self, address: str) -> None:
         domain = address.rpartition("@")[2]

@@ -18,12 +18,14 @@ from proxy.features.auth.user_settings import decode_settings
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
 from workers.provisioning.account_fields import change_settings, parse_public_number, require_dialog_tracking
+from workers.provisioning.account_names import read_existing_name, read_new_name, remove_spaces
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.public_numbers import TAKEN_NUMBER_REMEDY, find_taken_number
 from workers.provisioning.store import (
     AccountEdit,
     ApiWriteOperation,
+    BodyT,
     ChangedRecords,
     ProvisioningRecordStore,
     RecordJson,
@@ -66,7 +68,9 @@ class ImportedUser(User):
 
 def _canonical_user(record_id: str, config: Config) -> str:
     try:
-        name, domain = subscribers.parse_stored_user(record_id, subscribers.local_domains(config))
+        name, domain = subscribers.parse_stored_user(
+            remove_spaces(record_id, config), subscribers.local_domains(config)
+        )
     except SipherdError as error:
         raise ValueError(str(error)) from None
     if len(domain) > subscribers.MAX_NAME_CHARS:
@@ -120,16 +124,59 @@ def _reject_taken_numbers(connection: Connection, entries: Iterable[ApiWriteOper
         raise make_http_409_error((*checked[taken[0]].location_in_batch, "id"), f"{taken[1]}: {TAKEN_NUMBER_REMEDY}")
 
 
-class UserStore(ProvisioningRecordStore[User]):
+class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
+    """Users or aliases. An existing one keeps its name, and a new one gets that of `read_new_name`."""
+
+    normalize_record_id = staticmethod(_canonical_user)
+
+    def resolve_ids(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> Sequence[ApiWriteOperation[BodyT]]:
+        """Return the entries with each new number in E.164 format. Raise ApiProblem for a name that is rejected."""
+        resolved: dict[str, ApiWriteOperation[BodyT]] = {}
+        for entry in entries:
+            record_id = self._resolve_id(entry)
+            if record_id in resolved:
+                raise make_invalid_value_error((*entry.location_in_batch, "id"), f"{record_id} occurs more than once")
+            resolved[record_id] = entry._replace(id=record_id)
+        return [*resolved.values()]
+
+    def find(self, record_id: str) -> RecordJson | None:
+        """Return the record with this id, or else with the same number in E.164 format; None if there is neither."""
+        name, domain = _split_user_id(record_id)
+        number = read_existing_name(name, self.config)
+        return self.get(record_id) or (None if number == name else self.get(f"{number}@{domain}"))
+
+    def _resolve_id(self, entry: ApiWriteOperation[Any]) -> str:
+        name, domain = _split_user_id(entry.id)
+        try:
+            new_name, reason = read_new_name(name, self.config, entry.body.force), ""
+        except ValueError as error:
+            new_name, reason = "", str(error)
+        if new_name == name or self.get(entry.id) is not None:
+            return entry.id
+        if new_name and (getattr(entry.body, "ha1", "") or getattr(entry.body, "hashes", None)):
+            reason = (
+                f"{name} would be stored as {new_name}, for which its hash is not valid: give the password, or force it"
+            )
+        if reason:
+            raise make_invalid_value_error((*entry.location_in_batch, "id"), reason)
+        return f"{new_name}@{domain}"
+
+    def _reject_other_notation(self, record_id: str, location: FieldPath) -> None:
+        """Raise ApiProblem if a missing id stands for another. Deleting that would be unsafe to repeat."""
+        if (record := self.find(record_id)) is not None:
+            raise make_http_409_error(location, f"{record_id} is stored as {record['id']}: write it so")
+
+
+class UserStore(_NamedRecordStore[User]):
     """Reads and writes users in the database table `subscriber`."""
 
     table_name = "subscriber"
-    normalize_record_id = staticmethod(_canonical_user)
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         super().__init__(connection, config, changed_records)
         self._tenant_by_domain: dict[str, TenantRecord] = {}
         self._users_with_new_addresses: set[UserAddress] = set()
+        self._number_by_id: dict[str, str] = {}  # the chosen ones
         self._revoked_users: list[UserAddress] = []
 
     def get(self, record_id: str) -> RecordJson | None:
@@ -201,7 +248,10 @@ class UserStore(ProvisioningRecordStore[User]):
         if "display_name" in given and body.display_name != column_text(row.get("display_name")):
             values["display_name"] = body.display_name or None
         if "number" in given:
-            number = parse_public_number(body.number, self.config, entry.location_in_batch)
+            user = _split_user_id(entry.id)
+            own = [user, *(aliases_of(self.connection, user) if row["id"] and body.number else ())]
+            number = parse_public_number(body.number, dict(own), self.config, entry.location_in_batch)
+            self._number_by_id[entry.id] = number
             if number != column_text(row.get("public_number")):
                 values["public_number"] = number or None
         return dict(sorted(values.items()))
@@ -211,8 +261,7 @@ class UserStore(ProvisioningRecordStore[User]):
         aliases: dict[str, ApiWriteOperation[Alias]] = {}
         for entry in entries:
             name, domain = _split_user_id(entry.id)
-            number = entry.body.number and parse_public_number(entry.body.number, self.config, entry.location_in_batch)
-            if number not in ("", name):
+            if (number := self._number_by_id.get(entry.id, "")) not in ("", name):
                 location = (*entry.location_in_batch, "number")
                 alias = ApiWriteOperation(f"{number}@{domain}", Alias(user=entry.id, force=entry.body.force), location)
                 if (first := aliases.setdefault(alias.id, alias)) is not alias:
@@ -243,16 +292,13 @@ class UserStore(ProvisioningRecordStore[User]):
         return self._tenant_by_domain[domain]
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
-        """Delete the user with the id `record_id`, and that user's aliases.
-
-        Return False if the user does not exist. `error_field_path` is part of the base class's
-        interface and is not used.
-        """
+        """Delete a user with its aliases. Return False if the user does not exist."""
         user = _split_user_id(record_id)
         addresses = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
         self.changed_records.changed_users_and_aliases.add(user)
         if not addresses:
+            self._reject_other_notation(record_id, error_field_path)
             return False
         self.changed_records.removed_users.add(user)
         self.changed_records.edits.add(AccountEdit("remove user", record_id))
@@ -313,11 +359,10 @@ class UserStore(ProvisioningRecordStore[User]):
         }
 
 
-class AliasStore(ProvisioningRecordStore[Alias]):
+class AliasStore(_NamedRecordStore[Alias]):
     """Reads and writes aliases in the database table `dbaliases`."""
 
     table_name = "dbaliases"
-    normalize_record_id = staticmethod(_canonical_user)
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return the API record of the alias with the id `record_id`, or None if it does not exist."""
@@ -338,12 +383,10 @@ class AliasStore(ProvisioningRecordStore[Alias]):
         return sum(map(self._put_chunk, split_into_write_chunks(entries)))
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
-        """Delete the alias with the id `record_id`, or return False if it does not exist.
-
-        `error_field_path` is part of the base class's interface and is not used.
-        """
+        """Delete the alias with the id `record_id`, or return False if it does not exist."""
         self.changed_records.changed_users_and_aliases.add(_split_user_id(record_id))
         if (record := self.get(record_id)) is None:
+            self._reject_other_notation(record_id, error_field_path)
             return False
         if record["user"] != record_id:
             self.changed_records.released_addresses.add(_split_user_id(record_id))
@@ -411,9 +454,11 @@ class AliasStore(ProvisioningRecordStore[Alias]):
 
     def _parse_owner(self, user: str, location: FieldPath) -> UserAddress:
         try:
-            return _split_user_id(_canonical_user(user, self.config))
+            name, domain = _split_user_id(_canonical_user(user, self.config))
         except ValueError as error:
             raise make_invalid_value_error((*location, "user"), str(error)) from None
+        number = read_existing_name(name, self.config)
+        return (name if number == name or subscribers.find_user(self.connection, name, domain) else number), domain
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
         """Return the `dbaliases` rows for the alias `record_id`. On MySQL, this includes rows whose

@@ -31,6 +31,7 @@ from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed, remove_number_from_anonymous_from
 from proxy.features.auth.caller_numbers import CallerNumbers, claims_further_number, move_to_dialled_domain
 from proxy.features.auth.challenge_watch import ChallengeWatch, RejectionAnnouncer
+from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import build_subscriber_from_password
 from proxy.features.auth.result_cache import RESULT_FOUND, CachedUserQueryResult
@@ -549,8 +550,13 @@ class Authentication(Feature):
         return result is not None and is_pbx(result.encoded_rows)
 
     async def is_user_suspended(self, user: User) -> bool:
-        """Return True if a user is known to be suspended; False also if the database has failed."""
+        """Return True if a user is known to be suspended or removed; False also if the database has failed."""
         result = await self._look_up_subscriber(user)
+        if result is not None and result.lookup_status != RESULT_FOUND and not self.uses_policy_passwords:
+            # With `authorize(password=…)`, users have no rows, but then the policy cannot look them up either.
+            directory = self.user_lookup.worker.features.get(UserDirectory)
+            if directory is not None and directory.is_read_by_policy:
+                return True
         return is_account_suspended(self.user_lookup.worker, result.encoded_rows if result else b"", user.domain)
 
     async def _look_up_subscriber(self, user: User) -> CachedUserQueryResult | None:

@@ -109,7 +109,7 @@ class RequestHandler:
             write = WriteRequest(resource.store_class, (), [(record_id, (resource.path_parameters[0].name,))])
             if any(result.deleted_count for result in self._store_and_apply_changes(write, record_id)):
                 return HTTPStatus.NO_CONTENT, None
-        elif record := self._query_first_reachable_database(lambda store: store.get(record_id)):
+        elif record := self._query_first_reachable_database(lambda store: store.find(record_id)):
             return HTTPStatus.OK, record
         raise ApiProblem(HTTPStatus.NOT_FOUND, f"{self._api_resource_type.name}/{record_id} does not exist.")
 
@@ -203,7 +203,9 @@ class RequestHandler:
     ) -> DatabaseWriteResult:
         created, deleted = write_records(connection, self._config, write, changes)
         is_put = write.records_to_put and record_id
-        record = write.store_class(connection, self._config, changes).get(record_id) if is_put else None
+        record = (
+            write.store_class(connection, self._config, changes).get(write.records_to_put[0].id) if is_put else None
+        )
         return DatabaseWriteResult(created, deleted, record)
 
     def _apply_changes_to_running_server(self, changes: ChangedRecords) -> None:

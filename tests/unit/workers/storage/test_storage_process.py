@@ -667,9 +667,14 @@ def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monke
 
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
-    storage.query(QueryKind.PROVISIONING_SYNC_FROM_PEER, b"theirs")
-    assert storage.process.provisioning_replicator._main_inbox.get_nowait() == (0, b"theirs")
-    messages = []
+    received, messages = [], []
+    thread = SimpleNamespace(receive=lambda *arguments: received.append(arguments))
+    storage.process.provisioning_replicator._thread_by_prefix[b""] = thread
+    storage.process.dispatch_queries(
+        [encode_storage_query(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 2, [b"theirs"]))]
+    )
+    del storage.process.provisioning_replicator._thread_by_prefix[b""]
+    assert received == [(2, b"theirs")]
     storage.context.clusterer_mailbox = SimpleNamespace(put=lambda data: messages.append(data) or True)
     storage.process.provisioning_replicator._thread_output_queue.put((2, b"rows"))
     storage.advance()
