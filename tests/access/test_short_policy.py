@@ -87,8 +87,8 @@ def test_stored_name_is_presented_as_text_unless_the_call_is_withheld(site):
 
 @pytest.mark.parametrize("is_removed", [False, True])
 def test_removed_user_whose_phone_is_still_registered_forwards_no_call(tmp_path, is_removed):
-    line = 'await request.find_user("100")\n        await request.relay_to("car'
-    site = MinimalSite(tmp_path / "site", README.replace('await request.relay_to("car', line))
+    lookup = f'find_user("{ANN}" if request.uri.user == "{BOB}" else request.uri.user)'  # as before the removal
+    site = MinimalSite(tmp_path / "site", README.replace("find_user(request.uri.user)", lookup))
     site.bob.status, site.bob.response_contact = 302, f"sip:{LANDLINE}@example.com"
     if is_removed:
         del site.kit.users.passwords[f"{BOB}@example.com"]

@@ -9,7 +9,18 @@ from functools import partial
 from typing import Any, Final
 
 from pydantic import Field
-from sqlalchemy import ColumnElement, Connection, RowMapping, Select, and_, delete, insert, or_, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    RowMapping,
+    Select,
+    bindparam,
+    delete,
+    insert,
+    or_,
+    select,
+    update,
+)
 
 from proxy.errors import SipherdError
 from proxy.features.auth.directory_records import TenantRecord, is_public_number
@@ -45,7 +56,12 @@ from workers.storage.aliases import (
 )
 from workers.storage.directory_rows import choose_public_number, read_display_name, settings_text
 from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
-from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, domain_sql_condition, read_user_flags
+from workers.storage.query_handlers import (
+    ALL_SUBSCRIBERS_QUERY,
+    build_domain_condition,
+    domain_patterns,
+    read_user_flags,
+)
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
 from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, require_unique_addresses
@@ -55,6 +71,10 @@ _subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c
 
 _SQL_TYPE_BY_COLUMN: Final = {"display_name": "VARCHAR(64)", "public_number": "VARCHAR(64)"} | dict.fromkeys(
     USER_FLAGS, "SMALLINT"
+)
+_SELECT_ALIAS: Final = select(schema.dbaliases_table).where(
+    _dbaliases_table_columns.alias_username == bindparam("name"),
+    build_domain_condition(_dbaliases_table_columns.alias_domain),
 )
 
 Row = Mapping[Any, Any]
@@ -465,11 +485,7 @@ class AliasStore(_NamedRecordStore[Alias]):
         alias differs from it only in letter case.
         """
         name, domain = _split_user_id(record_id)
-        match = and_(
-            _dbaliases_table_columns.alias_username == name,
-            domain_sql_condition(_dbaliases_table_columns.alias_domain, domain),
-        )
-        return self.connection.execute(select(schema.dbaliases_table).where(match)).mappings().all()
+        return self.connection.execute(_SELECT_ALIAS, {"name": name, **domain_patterns(domain)}).mappings().all()
 
     @staticmethod
     def _render(row: Row) -> RecordJson:

@@ -117,15 +117,14 @@ def apply_credential_invalidation(process_context: ChildProcessContext, invalida
     for key in user_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
     user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
-    if invalidation.is_user_deleted and "subscriber" in list_replicated_tables(config.cluster.provisioned):
-        # This node's database has the row until the deletion is replicated, which clears these
-        # entries again. Without them the user could register here in the meantime.
+    if invalidation.is_user_deleted:
+        # The directory has the user until the deletion is replicated and read, which clears these entries again.
+        # Without them the user could register here in the meantime.
+        is_replicated = "subscriber" in list_replicated_tables(config.cluster.provisioned)
+        denied_at = invalidation.issued_at_ms // 1_000 + (_REMOVED_USER_NEGATIVE_CACHE_S if is_replicated else 0)
         realm = config.auth.realm.encode() or domain
         for full_name in (b"", user + b"@" + domain):
-            key = subscriber_cache_key(user, realm, domain, full_name)
-            cache.store_result(
-                key, RESULT_NOT_FOUND, b"", invalidation.issued_at_ms // 1_000 + _REMOVED_USER_NEGATIVE_CACHE_S
-            )
+            cache.store_result(subscriber_cache_key(user, realm, domain, full_name), RESULT_NOT_FOUND, b"", denied_at)
 
 
 def _request_cached_table_reload(process_context: ChildProcessContext, table: str) -> None:

@@ -45,7 +45,7 @@ from workers.storage.aliases import UserAddress
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.database_set import DatabaseSet
-from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_named_rows, read_page
+from workers.storage.directory_rows import ROWS_PER_PAGE, DirectoryRow, read_domain, read_named_rows, read_page
 from workers.storage.directory_writes import FULL_READ_INTERVAL_SHARE, try_write_record
 from workers.storage.mirror import default_sip_domain
 from workers.storage.query_handlers import SubscriberRead, subscriber_row_to_fields
@@ -120,8 +120,15 @@ class DirectoryLoader:
             self._changed.clear()
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
+            self._drop_changed_credentials()
         indicators = self._process_context.tables.periodic_task_runs
         publish_health_value(indicators, DIRECTORY_BACKLOG_KEY, len(self._changed))
+
+    def _drop_changed_credentials(self) -> None:
+        """Keep an outage from prolonging a password that is known to have changed."""
+        if (records := self._open_if_in_use()) is not None:
+            for name, domain in self._changed:
+                _write(records, records.build_key(CREDENTIALS_RECORD, name, read_domain(domain)), None)
 
     def tick(self, now: float) -> bool:
         """Read the next page if one is due; return True if another one should follow at once."""

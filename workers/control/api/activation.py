@@ -22,7 +22,7 @@ from workers.runtime.user_cache import (
     apply_credential_invalidation,
     invalidate_peer_credentials,
 )
-from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, has_copies_of_users, request_directory_refresh
+from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, request_directory_refresh
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
@@ -92,17 +92,14 @@ class ProvisioningChangeApplier(CommandGroup):
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:
         names = changes.changed_users_and_aliases | changes.removed_users
-        # A lookup that read the old row must be cached before the drop, not after it.
+        tenants = {(TENANT_NAME, domain) for domain in changes.tenants}
+        is_requested = request_directory_refresh(self._process_context, names | tenants)
+        # This waits for the directory. Also, a lookup that read the old row must be cached before the drop.
         refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         for user, domain in names:
             apply_credential_invalidation(
                 self._process_context, CacheInvalidationRequest(user, domain, is_user_deleted=False, issued_at_ms=0)
             )
-        if not has_copies_of_users(self._process_context):
-            return
-        tenants = {(TENANT_NAME, domain) for domain in changes.tenants}
-        is_requested = request_directory_refresh(self._process_context, names | tenants)
-        refresh_caches_in_all_workers(self._process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)  # waits
         if not is_requested or not self._poll_until(self._has_no_directory_backlog, _DIRECTORY_TIMEOUT_S):
             raise ProvisioningChangeNotAppliedError("the storage process could not read the changed users")
 

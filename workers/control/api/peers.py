@@ -54,10 +54,10 @@ class ClusterProvisioner(CommandGroup):
         is_clustered = context.clusterer_mailbox is not None
         if context.config.cluster.provisioned and is_clustered:
             self._notify_replication(changes, is_bulk)
+        if is_clustered and not is_bulk:  # a peer denies a removed user at once, even if its database still has the row
+            self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=changes.table))
         self._applier.apply_to_running_server(changes)
         if is_clustered and not is_bulk:
-            # A peer denies a removed user at once, even if its database still has the row.
-            self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=changes.table))
             for portion in CommittedChange.from_changes(replace(changes, edits=set())).split():
                 # After one failure, waiting for the rows of each further portion would only take time.
                 portion.checksum, portion.profile_checksum = Checksums() if pending else self._read_checksums(portion)

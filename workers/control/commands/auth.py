@@ -114,7 +114,8 @@ class AccessCommands(CommandGroup):
             self._get_subscriber_cache().get_result(key)
             for key in subscriber_cache_keys(self._process_context.config, user, realm)
         ]
-        cached_results += self._read_directory(user, realm)
+        if all(each.lookup_status != RESULT_NOT_FOUND for each in cached_results):
+            cached_results += self._read_directory(user, realm)
         entry = next(
             (cached_result for cached_result in cached_results if cached_result.lookup_status == RESULT_FOUND),
             cached_results[0],

@@ -36,6 +36,7 @@ from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_ke
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning, provisioning_state
+from workers.storage.change_notices import LOCAL_CHANGE_NOTICE, build_notices
 from workers.storage.change_token import read_change_token
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
@@ -116,6 +117,27 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
     assert [*fewer.thread._row_replication_state.record_index.record_states_by_table] == ["domain"], (
         "the other tables are no longer replicated"
     )
+
+
+def test_named_write_reaches_the_peer_without_a_scan(context, tmp_path, monkeypatch):
+    tables = "subscriber", "dbaliases"
+    one, other = Side(context, tmp_path, 1, *tables), Side(context, tmp_path, 2, *tables)
+    exchange(one, other)
+    states = [side.thread._row_replication_state for side in (one, other)]
+    (notice,) = build_notices([("alice", "example.com")])
+    for statement in (
+        "INSERT INTO subscriber (username, domain) VALUES ('alice', 'example.com')",
+        "UPDATE subscriber SET suspended = 1",
+        "DELETE FROM subscriber",
+    ):
+        in_database(one, statement)
+        with monkeypatch.context() as patch:
+            patch.setattr(ReplicatedSqlTable, "iter_pages", None)
+            one.thread._on_message(LOCAL_CHANGE_NOTICE, notice.fields[0])
+            other.thread._on_message(1, one.sent.pop()[1])
+        assert other.sent.pop() == {"subscriber": [["alice", "example.com"]]}
+        assert states[0].record_index.overall_checksum == states[1].record_index.overall_checksum
+        assert [state.scan_for_changes(wall_ms()) for state in states] == [{}, {}]
 
 
 def test_node_announces_checksum_right_after_applying_rows(context, tmp_path, monkeypatch):
