@@ -53,7 +53,10 @@ def create_kit(tmp_path: Path, *gateways: str) -> PolicyKit:
     (tmp_path / "routing.py").write_text(POLICY)
     members = {name: {"uri": f"sip:{address}"} for name, address in zip(("north", "south"), gateways, strict=False)}
     policy_kit = PolicyKit(
-        tmp_path / "routing.py", users={"bob": "secret"}, profiles=[], gateways={"carriers": {"members": members}}
+        tmp_path / "routing.py",
+        users={"bob": "secret", "carol": "secret"},
+        profiles=[],
+        gateways={"carriers": {"members": members}},
     )
     for user, source in PHONES.items():
         policy_kit.register(f"sip:{user}@example.com", f"sip:{user}@{source}")
