@@ -16,6 +16,7 @@ from proxy.api.public.decorators import (
 from proxy.api.public.headers import Headers
 from proxy.api.public.message_snapshot import Snapshot
 from proxy.api.public.name_addr import NameAddr
+from proxy.api.public.rate import Rate
 from proxy.api.public.records import Dialog, Event, Party, SqlResult, Table, Translation
 from proxy.api.public.reply import RelayResult, Reply, Response
 from proxy.api.public.request import Request
@@ -56,6 +57,7 @@ __all__ = [
     "Number",
     "NumberClass",
     "Party",
+    "Rate",
     "RelayResult",
     "Reply",
     "Request",

@@ -12,7 +12,17 @@ cdef double _RECIPROCAL_OF_2_POW_53
 
 
 @cython.final
+cdef class RankedGateways(GatewaySet):
+    cdef readonly GatewaySet source
+    cdef readonly dict ranks
+
+    @cython.locals(gateway=Gateway, total="long long")
+    cdef _list_lowest_rank(self)
+
+
+@cython.final
 cdef class GatewaySelector:
+    cdef dict ranks
     cdef readonly list gateways_in_set, top_priority_gateways, cumulative_weights
     cdef readonly int selection_order
     cdef readonly bint first_try_ignores_priority

@@ -11,6 +11,7 @@ gateway is unavailable.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import cython
 
@@ -37,6 +38,28 @@ RandomFloatFunction = Callable[[], float]
 GatewayCallCountFunction = Callable[[Gateway], int]
 
 
+class RankedGateways(GatewaySet):
+    """Some gateways of the set `source`, for one call. Their ranks take the place of their priorities."""
+
+    def __init__(self, source: GatewaySet, ranks: dict[Gateway, Any]) -> None:
+        self.source = source
+        self.ranks = ranks
+        self.members = sorted(ranks, key=ranks.__getitem__)
+        self.selection_strategy = source.selection_strategy
+        self.balances_across_priorities = False
+        self._list_lowest_rank()
+
+    def _list_lowest_rank(self) -> None:
+        self.top_priority_gateways, self.cumulative_weights = [], []
+        total = 0
+        for gateway in self.members:
+            if self.ranks[gateway] != self.ranks[self.members[0]]:
+                break
+            total += gateway.weight
+            self.top_priority_gateways.append(gateway)
+            self.cumulative_weights.append(total)
+
+
 @cython.cclass
 class GatewaySelector:
     """Iterator over the gateways of a set for one request, in failover order.
@@ -59,6 +82,7 @@ class GatewaySelector:
         self.top_priority_gateways = group.top_priority_gateways or group.compute_top_priority_gateways()
         self.cumulative_weights = group.cumulative_weights
         self.gateways_in_set = group.members
+        self.ranks = cython.cast(RankedGateways, group).ranks if isinstance(group, RankedGateways) else None
         self.selection_order = group.selection_strategy if key is None else _ORDER_BY_KEY_HASH
         self.first_try_ignores_priority = group.balances_across_priorities
         self.gateway_state_table = gateway_state_table
@@ -92,6 +116,8 @@ class GatewaySelector:
         priority = _NO_PRIORITY
         for gateway in self.gateways_in_set:
             level = 0 if self.first_try_ignores_priority and not self.tried_gateways else gateway.priority
+            if best and self.ranks is not None and self.ranks[gateway] != self.ranks[best[0]]:
+                break  # the members are sorted by rank
             if level > priority or gateway in self.tried_gateways:
                 continue
             if self.gateway_state_table.is_disabled(gateway.state_table_row):

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from proxy.api.public.rate import Rate
 from sipherd.explain.calls import Call, describe_address
 from sipherd.explain.simulation import Attempt, Outcome
 
@@ -46,7 +47,20 @@ def _classify(outcome: Outcome) -> str:
 
 def _report_attempt(attempt: Attempt) -> dict[str, Any]:
     uri, invite = (b"", b"") if attempt.invite is None else (attempt.invite.request_uri, attempt.invite.data)
-    return {**attempt._asdict(), "uri": uri.decode(errors="replace"), "invite": invite.decode(errors="replace")}
+    texts = {"uri": uri.decode(errors="replace"), "invite": invite.decode(errors="replace")}
+    return {**attempt._asdict(), **texts, "rate": attempt.rate and _report_rate(attempt.rate)}
+
+
+def _report_rate(rate: Rate) -> dict[str, Any]:
+    """Return a rate with its amounts as text, because readers of JSON would round numbers."""
+    return rate._asdict() | {"per_minute": str(rate.per_minute), "connection_fee": str(rate.connection_fee)}
+
+
+def _format_rate(rate: Mapping[str, Any]) -> str:
+    fee = f" and {rate['connection_fee']} per call" if rate["connection_fee"].strip("0.") else ""
+    return (
+        f"{rate['per_minute']} per minute{fee} at {rate['first_increment']}/{rate['increment']} for +{rate['prefix']}"
+    )
 
 
 def _format_log_event(event: str, fields: Mapping[str, object]) -> str:
@@ -107,7 +121,8 @@ def _format_attempts(report: Mapping[str, Any]) -> Iterator[str]:
         peers = ", ".join(name for name in attempt["balanced"] if name not in (attempt["name"], *report["skipped"]))
         address = "" if attempt["address"] in attempt["uri"] else f"at {attempt['address']}"
         payer = attempt["forwarded_by"] and f"billed to {attempt['forwarded_by']}"
-        notes = ", ".join(filter(None, (address, attempt["origin"], peers and f"balanced with {peers}", payer)))
+        price = attempt["rate"] and _format_rate(attempt["rate"])
+        notes = ", ".join(filter(None, (address, attempt["origin"], price, peers and f"balanced with {peers}", payer)))
         yield f"{attempt['step']}. {attempt['name']}  {attempt['uri']}" + f"  ({notes})" * bool(notes)
     if report["attempts"] and report["status"]:
         yield f"If all fail, the caller gets {report['status']} {report['reason']}."

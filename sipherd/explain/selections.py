@@ -10,7 +10,7 @@ from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import Routes
-from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, ORDER_BY_WEIGHT, GatewaySelector
+from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, ORDER_BY_WEIGHT, GatewaySelector, RankedGateways
 from proxy.shm.gateway_table import OVER_CALL_LIMIT_COUNTER
 from sipherd.explain.snapshot import GatewayState
 
@@ -28,10 +28,9 @@ class Selection(NamedTuple):
             return []
         table, members = self.selector.gateway_state_table, self.members.members
         is_flat = self.members.balances_across_priorities
-        priorities = {member.priority for member in members if is_flat or member.name == name}
-        peers = [
-            each for each in members if each.priority in priorities and not table.is_disabled(each.state_table_row)
-        ]
+        ranks = self.members.ranks if isinstance(self.members, RankedGateways) else {x: x.priority for x in members}
+        levels = {ranks[member] for member in members if is_flat or member.name == name}
+        peers = [each for each in members if ranks[each] in levels and not table.is_disabled(each.state_table_row)]
         return sorted(each.name for each in peers) if len(peers) > 1 else []
 
 
@@ -43,6 +42,7 @@ class RecordingGateways(Gateways):
         self.timeouts_by_set_name = original.timeouts_by_set_name
         self.index_by_source_address = original.index_by_source_address
         self.roles = original.roles
+        self.rate_tables = original.rate_tables
         self.selections: list[Selection] = []
         self._set_names = {id(members): name for name, members in self.sets.items()}
 
@@ -58,6 +58,7 @@ class RecordingGateways(Gateways):
         """Return the set or the routing rule that has supplied these gateways; empty if it is unknown."""
         if isinstance(members, Routes) and members.rule is not None:
             return f"rule {members.rule.id} for prefix {members.prefix!r}"
+        members = members.source if isinstance(members, RankedGateways) else members
         name = members.set_name if isinstance(members, Routes) else self._set_names.get(id(members))
         return f"set {name}" if name else ""
 
@@ -77,6 +78,9 @@ class RecordingGateways(Gateways):
                     yield gateway.name, "not sent: no usable address, or the call was rejected first"
                 else:
                     yield gateway.name, self._find_skip_reason(worker, selection, gateway)
+            for gateway in members.source.members if isinstance(members, RankedGateways) else ():
+                if gateway not in members.members:
+                    yield gateway.name, "its rate deck lacks or blocks the number"
             for name, _ in members.rule.destinations if isinstance(members, Routes) and members.rule else ():
                 if (row := self.state_table.find_row(name.encode())) < 0:
                     yield name, "not defined"

@@ -11,7 +11,9 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
+from proxy.api.public.rate import Rate, find_public_rate
 from proxy.core.branch import Branch
+from proxy.core.proxy_request import ProxyRequest
 from proxy.core.request import ServerRequest
 from proxy.dialog.billing.call_detail import format_forwards
 from proxy.dialog.billing.default_cause import default_cause
@@ -51,6 +53,8 @@ class Attempt(NamedTuple):
     """The gateways that could as well have this position."""
     forwarded_by: str = ""
     """The user who has forwarded the call to this destination, and pays for it."""
+    rate: Rate | None = None
+    """The row of the gateway's rate deck."""
 
 
 class PolicyLine(NamedTuple):
@@ -181,7 +185,8 @@ class _Simulation:
             if gateway_target is target:
                 selection = _find_selection(gateways.selections, name.decode())
                 origin, balanced = gateways.describe_origin(selection.members), selection.find_balanced(name.decode())
-                return Attempt(step, "gateway", name.decode(), address, invite, origin, tuple(balanced))
+                rate = find_public_rate(request, name.decode()) if isinstance(request, ProxyRequest) else None
+                return Attempt(step, "gateway", name.decode(), address, invite, origin, tuple(balanced), rate=rate)
         if target.aor:
             return Attempt(step, "phone", target.aor.decode(errors="replace"), address, invite)
         host = (target.next_hop or target.uri).partition(b":")[2].rpartition(b"@")[2]

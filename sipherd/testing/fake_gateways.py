@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
+from proxy.dialog.billing.rate import MICROS_PER_UNIT
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.errors import SipherdError
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
+from proxy.gateways.deck import BLOCKED, Deck, DeckRow, Terms, pack_prefix
+from proxy.gateways.rate_table import RateTable
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import NO_TIME_RECURRENCE, DynamicRouter, DynamicRoutingRule
 from proxy.limits.bounds import MAX_GATEWAYS
@@ -66,6 +70,23 @@ class FakeGateways:
         if calls is not None:
             self._set_call_count(name, calls)
 
+    def set_rates(
+        self, name: str, prices: Mapping[str, str | None], connection_fee: str, increments: tuple[int, int]
+    ) -> None:
+        """Give a gateway a rate deck; see `PolicyKit.set_rates`."""
+        gateways = self._fake_worker.worker.features[Gateways]
+        if gateways.gateway(name) is None:
+            raise SipherdError(f"unknown gateway {name}")
+        priced = Terms(connection_fee=_to_micros(connection_fee))
+        priced = priced._replace(first_increment_s=increments[0], increment_s=increments[1])
+        rows = [
+            DeckRow(
+                pack_prefix(prefix.removeprefix("+")), priced if price else Terms(status=BLOCKED), _to_micros(price)
+            )
+            for prefix, price in prices.items()
+        ]
+        gateways.rate_tables[name] = without_descriptor(RateTable.create(None, Deck.from_rows(sorted(rows))))
+
     def _set_call_count(self, name: str, calls: int) -> None:
         self._fake_worker.worker.features[Gateways].active_call_estimates.clear()
         tracker = self._fake_worker.worker.dialog_tracker
@@ -75,6 +96,10 @@ class FakeGateways:
         profile_table.store_peer_dialog_count(
             GATEWAY_CALLS_PROFILE + b"\0" + name.encode(), _OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
         )
+
+
+def _to_micros(amount: str | None) -> int:
+    return int(Decimal(amount or 0) * MICROS_PER_UNIT)
 
 
 def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) -> DynamicRouter:

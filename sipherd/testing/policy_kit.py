@@ -424,6 +424,17 @@ class PolicyKit:
         """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
         self._gateways.set_gateway_state(name, up, enabled, calls)
 
+    def set_rates(
+        self,
+        gateway: str,
+        prices: Mapping[str, str | None],
+        *,
+        connection_fee: str = "0",
+        increments: tuple[int, int] = (60, 60),
+    ) -> None:
+        """Give a gateway a rate deck with these prices per minute, such as `{"49": "0.012"}`. None blocks a prefix."""
+        self._gateways.set_rates(gateway, prices, connection_fee, increments)
+
     # -- incoming messages ----------------------------------------------------------------------
 
     def receive(self, text: str | bytes, *, source: str = CALLER, listener: int = 0) -> list[Sent]:

@@ -8,6 +8,7 @@ from typing import Final
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.gateways.channels import is_below_call_limit
+from proxy.features.gateways.deck_rate import order_by_cost
 from proxy.features.gateways.failover import Gateways, has_free_channel
 from proxy.features.gateways.results import REASON_PREFIX_OF_503, log_gateway_state
 from proxy.gateways.gateway import PROBE_NEVER, Gateway, GatewaySet
@@ -41,6 +42,8 @@ def select_gateways(
     worker = request.worker
     feature = worker.features[Gateways]
     table, gateway_set = (feature.state_table, _resolve_gateway_set(feature, gateways, load_balancer_resource))
+    if not isinstance(gateways, Routes):
+        gateway_set = order_by_cost(request, feature, gateway_set)
     usable = [
         gateway
         for gateway in gateway_set.members

@@ -19,6 +19,7 @@ from proxy.api.public.operations import (
     save_without_response,
     start_transfer,
 )
+from proxy.api.public.rate import Rate, find_public_rate
 from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, to_public_relay_result, unwrap_relay_result
 from proxy.api.public.request_editor import RequestEditor
@@ -280,6 +281,23 @@ class Request(RequestEditor):
         caller = parse_uri(request.message.from_uri)
         return find_routes(request.worker, dialled_number, caller, group)
 
+    def rate(self, gateway: str | Gateway) -> Rate | None:
+        """Return what a gateway's carrier charges for the number in the Request-URI.
+
+        Returns:
+            The rate; None if the gateway has no rate deck, or its deck lacks or blocks the number. Emergency numbers
+            and short codes have none.
+
+        Raises:
+            ValueError: There is no such gateway.
+
+        Example:
+            for gateway in request.select_gateways("carriers"):
+                if rate := request.rate(gateway):
+                    request.log("price", carrier=gateway.name, per_minute=rate.per_minute)
+        """
+        return find_public_rate(self._request, str(gateway))
+
     def has_free_gateway(self, gateways: str | Routes, *, resource: str = "") -> bool:
         """Return True if a gateway of a set is enabled, up and below its call limit.
 
@@ -464,6 +482,8 @@ class Request(RequestEditor):
         authenticate: bool = True,
     ) -> Awaitable[RelayResult]:
         """Forward the request to a gateway set, failing over until one gateway accepts it.
+
+        If members of a named set have rate decks, the cheapest is tried first; see docs/lcr.md.
 
         Args:
             gateways: The name of a `[gateways.NAME]` section, the result of `routes()`, or one

@@ -8,12 +8,13 @@ from proxy.core.forwarding cimport ForwardingState
 from proxy.core.relay_future cimport RelayFuture
 from proxy.features.gateways.affinity cimport follows_registrations, has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
+from proxy.features.gateways.deck_rate cimport order_by_cost
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
 from proxy.features.gateways.related_calls cimport find_gateway_of_related_call
 from proxy.features.gateways.results cimport record_gateway_result
 from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, can_retry_with_credentials
-from proxy.gateways.selection cimport GatewaySelector
+from proxy.gateways.selection cimport GatewaySelector, RankedGateways
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.health cimport postpone_next_probe_call
 from proxy.registrar.lookup cimport Target
@@ -74,6 +75,7 @@ cdef class GatewayFailover:
     cdef _create_gateway_selector(self)
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
     cdef AsyncOperation try_next_gateway(self)
+    cdef bint _is_whole_set(self) except -1
     cdef bint _is_at_attempt_limit(self) except -1
     @cython.locals(timeout_s=double, timer=PostDialDelayTimer)
     cdef _start_post_dial_delay_timer(self, Fork fork)

@@ -26,6 +26,7 @@ from proxy.dialog.billing.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import follows_registrations, has_user_affinity, sender_username
 from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
+from proxy.features.gateways.deck_rate import order_by_cost
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
 from proxy.features.gateways.registrars import find_registrar, store_registrar
 from proxy.features.gateways.related_calls import find_gateway_of_related_call
@@ -35,6 +36,7 @@ from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.health import postpone_next_probe_call
 from proxy.gateways.routes import Routes
+from proxy.gateways.selection import RankedGateways
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
@@ -215,6 +217,7 @@ class GatewayFailover:
             name, members = gateway_set, gateways.get_gateway_set(gateway_set)
             if resource:
                 members = gateways.filter_by_load_balancer_resource(members, resource)
+            members = order_by_cost(self.request, gateways, members)
         elif resource and not gateway_set.set_name:
             raise ValueError("resource cannot be used with routes from dr_rules")
         else:
@@ -250,10 +253,14 @@ class GatewayFailover:
                 return self._start_attempt(gateway)
         if not tried:
             # Only LCR knows that a number has no route.
-            has_route = self.members.members or isinstance(self.gateway_set, str)
+            has_route = self.members.members or self._is_whole_set()
             request.fallback_response_status = STATUS_UNAVAILABLE if has_route else STATUS_NOT_FOUND
             request.rejected_by = REJECTED_NO_GATEWAY
         return self._retry_slow_gateway()
+
+    def _is_whole_set(self) -> bool:
+        """Return True if neither routing rules nor prices have chosen the gateways."""
+        return isinstance(self.gateway_set, str) and not isinstance(self.members, RankedGateways)
 
     def _is_at_attempt_limit(self) -> bool:
         """Return True if the policy allows no further attempt. An emergency call has no such limit."""
@@ -290,7 +297,7 @@ class GatewayFailover:
         if len(members.members) < 2 or request.method == "REGISTER":
             return None
         # A held call overrides neither the policy's key nor the prices of least-cost routing.
-        follows_held_call = request.forwarding.is_invite and not self.policy_key and isinstance(self.gateway_set, str)
+        follows_held_call = request.forwarding.is_invite and not self.policy_key and self._is_whole_set()
         sources = self.gateways.index_by_source_address
         gateway = find_gateway_of_related_call(request.forwarding, members, sources, follows_held_call)
         if gateway is None and follows_registrations(members):
@@ -338,7 +345,9 @@ class GatewayFailover:
         request = self.request
         assert request.stored_invite_replay is not None
         stored = request.stored_invite_replay.peek_next_branch_to_restore()
-        for gateway in self.members.members:
+        # The previous worker may have had other prices.
+        candidates = self.members.source if isinstance(self.members, RankedGateways) else self.members
+        for gateway in candidates.members:
             if gateway.name_bytes == stored.gateway and gateway not in self.result.tried:
                 self.selector.tried_gateways.append(gateway)
                 return self._start_attempt(gateway)

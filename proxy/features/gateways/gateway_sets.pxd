@@ -19,7 +19,7 @@ cdef class FailoverTimeouts:
     cdef readonly bint is_183_ignored_as_ringing
 
 cdef class Gateways(Feature):
-    cdef public dict sets, timeouts_by_set_name, active_call_estimates
+    cdef public dict sets, timeouts_by_set_name, active_call_estimates, rate_tables
     cdef public GatewayTable state_table
     cdef public object random_float_function, dynamic_router, configured_host_names, roles
     cdef public GatewayAuthChallengeTracker digest_retry_affinity

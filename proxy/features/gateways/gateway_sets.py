@@ -22,6 +22,7 @@ from proxy.features.gateways.related_calls import note_hold_state
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses, canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
+from proxy.gateways.rate_table import RateTable
 from proxy.gateways.roles import RECORDER, GatewayRoles
 from proxy.gateways.routes import DynamicRouter, Routes
 from proxy.gateways.selection import ORDER_BY_FREE_CAPACITY, GatewaySelector
@@ -78,6 +79,7 @@ class Gateways(Feature):
         self.state_table = state_table
         self.random_float_function = random_float_function
         self.dynamic_router = dynamic_router
+        self.rate_tables: dict[str, RateTable] = {}  # by gateway name
         self.timeouts_by_set_name: dict[str, FailoverTimeouts] = {}  # by configured set name
         self._by_name = {member.name: member for group in sets.values() for member in group.members}
         self.index_by_source_address = GatewaysBySourceAddress(
