@@ -30,13 +30,19 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "CDRs are on one disk only. Run `sipherd cdr status` on {{ $labels.instance }} and its peers."
+          summary: "CDRs are not being copied. Run `sipherd cdr status` on {{ $labels.instance }} and its peers."
       - alert: SipherdCdrCopiesIncomplete
         expr: sipherd_cdr_copy_gaps > 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "CDRs may be missing. Run `sipherd cdr status` on {{ $labels.instance }}."
+      - alert: SipherdCdrSpaceLow
+        expr: sipherd_cdr_space_problems > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The space for CDRs will not last 14 days. Run `sipherd cdr status` on {{ $labels.instance }}."
       - alert: SipherdCdrCopiesFull
         expr: increase(sipherd_cdr_copies_deleted_early_total[1d]) > 0
         labels: { severity: warning }

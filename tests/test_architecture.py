@@ -282,7 +282,7 @@ PROCESSES = (
     "tracer",
     "udp",
 )
-SHARED_BY_PROCESSES = ("policy", "provisioning", "runtime", "settings", "system", "tables")
+SHARED_BY_PROCESSES = ("cdrs", "policy", "provisioning", "runtime", "settings", "system", "tables")
 STARTERS = {"workers.process_roles", "workers.start"}
 # These run in the command line or in a fork of the control process, and open the databases with
 # the code of the storage process.

@@ -31,6 +31,7 @@ LEFTOVERS = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK)\b")
 
 # The functions that may sleep, with the reason. All others use deadlines in their loop.
 ALLOWED_SLEEPS = {
+    "workers/cdrs/copies.py::_wait_for": "in the command, or in a fork of the API: until the archiver has saved",
     "workers/control/health.py::check_health": "in `sipherd health`, which does nothing else",
     "workers/control/health.py::watch_health": "the same",
     "workers/control/client.py::_connect": ("in the command: until a server that has just begun takes commands"),

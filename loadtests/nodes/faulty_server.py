@@ -266,7 +266,8 @@ class SyscallFaultTestBench:
     def are_process_titles_as_expected(self, titles: set[str]) -> bool:
         """Return True if `titles` are exactly the process titles of a healthy server's children."""
         non_workers = {title for title in titles if not title.startswith("udp worker")}
-        expected = {"timekeeper", "control", "notifier", "tracer"} | ({"storage"} if self.uses_database else set())
+        expected = {"archiver", "timekeeper", "control", "notifier", "tracer"}
+        expected |= {"storage"} if self.uses_database else set()
         return non_workers == expected and len(titles - non_workers) == WORKER_COUNT
 
     def _has_all_processes(self) -> bool:

@@ -654,6 +654,8 @@ CDR_COPY_FAILURES: Final = declare_counter("sipherd:cdr_copy_failures")
 """Failed attempts to read or write CDR copies, also for lack of disk space. They are retried."""
 CDR_COPIES_DELETED_EARLY: Final = declare_counter("sipherd:cdr_copies_deleted_early")
 """Files of CDR copies that were deleted before `[dialog] cdr_copy_days`, because `cdr_copy_bytes` was reached."""
+CDR_SPACE_PROBLEMS: Final = declare_counter("sipherd:cdr_space_problems")
+"""Disks or limits that will not hold the CDRs of the next 14 days; `sipherd cdr status` lists them."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)
@@ -674,7 +676,7 @@ SHM_COLUMNS_OF_GAUGES: Final = frozenset(
         ),
         WEBHOOK_EVENTS_QUEUED,
         CURRENT_WARNINGS,
-        *(CDR_COPY_LAG_SECONDS, CDR_COPY_BYTES, CDR_COPY_GAPS),
+        *(CDR_COPY_LAG_SECONDS, CDR_COPY_BYTES, CDR_COPY_GAPS, CDR_SPACE_PROBLEMS),
         TLS_CERTIFICATES,
     }
 )

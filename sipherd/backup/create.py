@@ -29,7 +29,7 @@ from sipherd.backup.directory_scan import CDR_COPIES_NOTE, RUNTIME_DIR_NOTE, STA
 from sipherd.backup.libraries import find_library_directory, pack_libraries
 from sipherd.backup.service_files import find_service_files
 from sipherd.backup.table_dump import TABLE_CLASS_BY_ID, dump_table, list_table_files
-from sipherd.cluster_admin.history import load_usable_config
+from sipherd.cluster_admin.usable_config import load_usable_config
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.sections import Config

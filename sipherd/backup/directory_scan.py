@@ -16,7 +16,7 @@ from workers.system.durable_files import STAGING_SUFFIX
 
 STAGING_PREFIX: Final = ".sipherd-backup-"
 RUNTIME_DIR_NOTE: Final = "its other files, such as caches, the history, and what tasks write there"
-CDR_COPIES_NOTE: Final = "the copies of all nodes' CDRs, which a restored node fetches from its peers"
+CDR_COPIES_NOTE: Final = "the CDR copies, which a restored node rebuilds from its CDR files and its peers"
 _MAX_FILES: Final = 10_000
 _MAX_FILE_BYTES: Final = 1 << 30
 _SHARED_DIRECTORIES: Final = ("/", "/etc", "/opt", "/srv", "/tmp", "/usr/local/etc", "/var/tmp", "~")

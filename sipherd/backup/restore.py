@@ -27,7 +27,7 @@ from sipherd.backup.databases import SQLITE_SUFFIXES, describe_other_databases, 
 from sipherd.backup.libraries import find_library_directory, restore_libraries
 from sipherd.backup.service_files import complete_service_files
 from sipherd.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
-from sipherd.cli.cdr_reader import CdrReader
+from workers.cdrs.reader import CdrReader
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
 from workers.settings.file import load_config
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS

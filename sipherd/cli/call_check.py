@@ -7,16 +7,17 @@ import io
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from ipaddress import ip_address
 from typing import Any, Final
 
 from proxy.errors import SipherdError
-from sipherd.cli.cdr_export import export_period
 from sipherd.cli.user_subcommands import send_quietly
 from sipherd.cluster_admin.status import read_status
 from sipherd.cluster_admin.switchover import call_server, wait_for
 from sipherd.demo.account_phone import AccountPhone
+from workers.cdrs.copies import CdrCopies
+from workers.cdrs.selection import Selection
 from workers.provisioning.credentials import read_credentials
 from workers.provisioning.user_commands import UserAccount
 from workers.settings.sections import Config
@@ -151,10 +152,8 @@ class CallCheck:
         """Return True if this node has the call's CDR, which in a pair the other node may have written."""
         config = self._config
         if config.keeps_cdr_copies:
-            with redirect_stdout(output := io.TextIOWrapper(io.BytesIO(), "utf-8")), redirect_stderr(io.StringIO()):
-                export_period(config, started_ms - 1_000, None, 0)
-                output.seek(0)
-                return call_id in output.read()
+            batches = CdrCopies(config).query(started_ms - 1_000, None).read(Selection())
+            return any(call_id.encode() in call[1] for calls in batches for call in calls)
         assert config.dialog.cdr_file is not None
         with suppress(FileNotFoundError), config.dialog.cdr_file.open("rb") as file:
             file.seek(max(file.seek(0, io.SEEK_END) - _CDR_TAIL_BYTES, 0))

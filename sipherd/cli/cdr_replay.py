@@ -13,6 +13,8 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from sipherd.cli.cdr_merge import CdrMerger
+from workers.cdrs.completeness import Period
+from workers.cdrs.selection import Selection
 from workers.runtime.cdr_follower import CDRS_PER_BATCH
 from workers.runtime.cdr_journal import CdrFilePosition
 from workers.storage.cdr_index import DuplicateCheck
@@ -89,14 +91,15 @@ def replay_files(files: list[str], encoding: str | None, url_by_name: dict[str, 
             for replay in replays:
                 replay.on_cdr_read(cdr)
 
-        merger = CdrMerger(encoding, sys.stderr, on_cdr_read)
-        cdrs, is_complete = map(orjson.loads, merger.merge(files)), True
+        merger = CdrMerger(encoding, on_cdr_read)
+        cdrs = (orjson.loads(call[1]) for calls in merger.merge(files, Period(), Selection()) for call in calls)
+        is_complete = True
         while batch := list(islice(cdrs, CDRS_PER_BATCH)):
             valid = list(filter(_has_valid_fields, batch))
             is_complete &= len(valid) == len(batch)
             for replay in replays:
                 replay.insert(valid)
-        is_complete &= merger.has_read_all_cdrs
+        is_complete &= merger.files.has_read_all_cdrs
         for replay in replays:
             replay.finish(is_complete, forgets_gaps)
     return 0 if is_complete else 1

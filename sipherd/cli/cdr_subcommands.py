@@ -1,4 +1,4 @@
-"""The arguments of the subcommands that read the CDR copies."""
+"""The arguments of the subcommands that query CDRs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from argparse import ArgumentTypeError
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
 from sipherd.cli.quick_commands import format_result_lines
@@ -14,6 +14,8 @@ from sipherd.cli.script_output import JSON_ARGUMENT, print_json
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
 
 if TYPE_CHECKING:
+    from proxy.numbers.home import Home
+    from sipherd.cli.cdr_export import Report
     from workers.settings.sections import Config
 
 CDR_SUBCOMMANDS: Final[list[Subcommand]] = []
@@ -23,18 +25,13 @@ _EXIT_PROBLEMS: Final = 2  # as for `cluster status`
 
 
 def parse_time_ms(text: str) -> int:
-    """Return the Unix time in ms of a Unix time, or of an ISO 8601 date or time, which by default is local."""
-    from workers.system.iso_times import find_time_zone_error, parse_iso_time
+    """Return the Unix time in ms of an argument."""
+    from workers.system import iso_times
 
-    if re.fullmatch(r"[0-9]{9,10}(\.[0-9]+)?", text):
-        return round(float(text) * 1_000)
     try:
-        moment = parse_iso_time(text)
-        if moment.tzinfo is None and (error := find_time_zone_error()):
-            raise ArgumentTypeError(error)
-        return max(round(moment.timestamp() * 1_000), 0)
-    except (ValueError, OverflowError):
-        raise ArgumentTypeError("write 2026-12-01, 2026-12-01T08:30, 2026-12-01T08:30Z or a Unix time") from None
+        return iso_times.parse_time_ms(text)
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None
 
 
 def parse_month_ms(text: str) -> tuple[int, int]:
@@ -46,7 +43,7 @@ def parse_month_ms(text: str) -> tuple[int, int]:
 
 
 def _load_config(config: Path) -> Config:
-    from sipherd.cluster_admin.history import load_usable_config
+    from sipherd.cluster_admin.usable_config import load_usable_config
     from workers.settings.secret_values import NeededSecrets
 
     return load_usable_config(config, NeededSecrets.NONE).config
@@ -61,6 +58,35 @@ PERIOD_ARGUMENTS: Final = (
 )
 
 
+REPORT_ARGUMENTS: Final = (
+    declare_argument("--user", help="only the calls billed to or answered by USER@DOMAIN, USER, or a payer's address"),
+    declare_argument("--tenant", metavar="DOMAIN", help="only the calls billed to or answered by this domain's users"),
+    declare_argument("--direction", choices=("outgoing", "incoming"), help="only those billed to, or answered by them"),
+    declare_argument("--number", help="only the calls from or to this number, in any notation"),
+    declare_argument("--carrier", metavar="GATEWAY", help="only the calls that this gateway accepted or rejected"),
+    declare_argument("--answered", action="store_true", help="only the answered calls"),
+    declare_argument(
+        "--totals-by",
+        choices=("user", "tenant", "carrier", "day"),
+        help="print totals instead of calls",
+    ),
+    declare_argument(
+        "--format", dest="file_format", choices=("json", "csv", "xlsx"), default="json", help="(default: %(default)s)"
+    ),
+)
+
+
+def _parse_report(home: Home, default_domain: str, file_format: str, totals_by: str | None, **filters: Any) -> Report:
+    """Return what `REPORT_ARGUMENTS` ask for."""
+    from sipherd.cli.cdr_export import Report
+    from workers.cdrs.selection import parse_selection
+    from workers.system.iso_times import find_time_zone_error
+
+    if (file_format != "json" or totals_by == "day") and (error := find_time_zone_error()):
+        raise SipherdError(error)
+    return Report(parse_selection(home, default_domain, **filters), file_format, totals_by)
+
+
 def select_period(month: tuple[int, int] | None, from_ms: int | None, to_ms: int | None) -> tuple[int, int | None]:
     """Return the start and the end of the period that `PERIOD_ARGUMENTS` name. The end is None if it is open."""
     if month is not None and (from_ms is not None or to_ms is not None):
@@ -71,28 +97,63 @@ def select_period(month: tuple[int, int] | None, from_ms: int | None, to_ms: int
 @register_subcommand(
     "cdr export",
     *PERIOD_ARGUMENTS,
+    *REPORT_ARGUMENTS,
     declare_argument(
         "--wait", type=int, default=60, metavar="SECONDS", help="for CDRs that are on their way (default: %(default)s)"
     ),
     CONFIG_ARGUMENT,
 )
-def cdr_export(month: tuple[int, int] | None, from_ms: int | None, to_ms: int | None, wait: int, config: Path) -> int:
-    """Print the CDRs of all cluster nodes for the calls that ended in a period, one per call.
+def cdr_export(
+    month: tuple[int, int] | None, from_ms: int | None, to_ms: int | None, wait: int, config: Path, **report: Any
+) -> int:
+    """Print the calls that ended in a period, one CDR each, or their totals. In a cluster, those of all nodes.
 
     Exit status 1 if some may be missing. Standard error then says why.
     """
     from sipherd.cli.cdr_export import export_period
 
-    period = select_period(month, from_ms, to_ms)
-    return export_period(_load_config(config), *period, wait)
+    period, settings = select_period(month, from_ms, to_ms), _load_config(config)
+    default_domain = next(iter(settings.node.domains), "")
+    return export_period(settings, *period, wait, _parse_report(settings.service.home, default_domain, **report))
+
+
+@register_subcommand(
+    "cdr merge",
+    declare_argument("files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
+    declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
+    declare_argument("--country", metavar="CODE", help="the country of numbers without a +, such as GB"),
+    *PERIOD_ARGUMENTS,
+    *REPORT_ARGUMENTS,
+)
+def cdr_merge(
+    files: list[str],
+    encoding: str | None,
+    country: str | None,
+    month: tuple[int, int] | None,
+    from_ms: int | None,
+    to_ms: int | None,
+    **report: Any,
+) -> int:
+    """Print one CDR per call from the CDR files of all nodes, with the filters and formats of `cdr export`.
+
+    Duplicate and superseded CDRs are left out. Exit status 1 if a part of a file is unreadable.
+    """
+    from proxy.numbers.home import Home
+    from sipherd.cli.cdr_merge import merge_files
+
+    try:
+        home = Home((country or "").upper())
+    except ValueError as error:
+        raise SipherdError(str(error)) from None
+    return merge_files(files, encoding, *select_period(month, from_ms, to_ms), _parse_report(home, "", **report))
 
 
 @register_subcommand("cdr status", JSON_ARGUMENT, CONFIG_ARGUMENT)
 def cdr_status(as_json: bool, config: Path) -> int:
-    """Show up to when this node has the CDRs of each cluster node. Exit status 2 if there is any problem."""
-    from sipherd.cli.cdr_export import read_status
+    """Show up to when this node has each node's CDRs, and whether its disk lasts. Exit status 2 for any problem."""
+    from workers.cdrs.copies import CdrCopies
 
-    status = read_status(_load_config(config))
+    status = CdrCopies(_load_config(config)).read_status()
     if as_json:
         print_json(status)
     else:
@@ -108,6 +169,7 @@ def cdr_status(as_json: bool, config: Path) -> int:
 @register_subcommand("cdr forget-gaps", CONFIG_ARGUMENT)
 def cdr_forget_gaps(config: Path) -> None:
     """Accept the gaps that `cdr status` lists, so that no node reports them and `cdr export` succeeds again."""
-    from sipherd.cli.cdr_export import forget_gaps
+    from workers.cdrs.copies import CdrCopies
 
-    forget_gaps(_load_config(config))
+    gaps = CdrCopies(_load_config(config)).forget_gaps()
+    print(*(f"Accepted: {gap.describe()}." for gap in gaps) if gaps else ["There is no gap."], sep="\n")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from proxy.errors import SipherdError
 from sipherd.cli import quick_commands
-from sipherd.cli.cdr_subcommands import CDR_SUBCOMMANDS, PERIOD_ARGUMENTS, select_period
+from sipherd.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from sipherd.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
 from sipherd.cli.setup_subcommands import SETUP_SUBCOMMANDS
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
@@ -633,24 +633,6 @@ def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -
 
 
 COMMANDS.extend(CDR_SUBCOMMANDS)
-
-
-@register_subcommand(
-    "cdr merge",
-    declare_argument("files", nargs="+", metavar="FILE", help="a CDR file, also compressed; - is standard input"),
-    declare_argument("--encoding", metavar="NAME", help="the files' encoding, if not UTF-8 or UTF-16"),
-    *PERIOD_ARGUMENTS,
-)
-def cdr_merge(
-    files: list[str], encoding: str | None, month: tuple[int, int] | None, from_ms: int | None, to_ms: int | None
-) -> int:
-    """Print one CDR per call from the CDR files of all nodes, optionally only of the calls that ended in a period.
-
-    Duplicate and superseded CDRs are left out. Exit status 1 if a part of a file is unreadable.
-    """
-    from sipherd.cli.cdr_merge import merge_files
-
-    return merge_files(files, encoding, *select_period(month, from_ms, to_ms))
 
 
 @register_subcommand(

@@ -241,7 +241,7 @@ def load_database_config(config: Path) -> Config:
 
 def load_config_with_sql(config: Path) -> Config:
     """Load the configuration, or the last applied one if it is invalid. Raise SipherdError without an SQL database."""
-    from sipherd.cluster_admin.history import load_usable_config
+    from sipherd.cluster_admin.usable_config import load_usable_config
     from workers.settings.secret_values import NeededSecrets
 
     settings = load_usable_config(config, NeededSecrets.DATABASES).config

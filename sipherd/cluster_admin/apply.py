@@ -22,12 +22,12 @@ from sipherd.cluster_admin.file_sets import (
     read_ignore_patterns,
     require_shared_config,
 )
-from sipherd.cluster_admin.history import load_stored_config
 from sipherd.cluster_admin.messages import NodeDescription, Request, Response, Step
 from sipherd.cluster_admin.node_files import Change
 from sipherd.cluster_admin.plan import ApplyOptions, Planner, SharingRules
 from sipherd.cluster_admin.ssh_agent import SshAgent
 from sipherd.cluster_admin.switchover import ServiceMover, call_server
+from sipherd.cluster_admin.usable_config import load_stored_config
 from sipherd.cluster_admin.versions import (
     Contents,
     FileSet,

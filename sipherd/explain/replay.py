@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from proxy.errors import SipherdError
-from sipherd.cli.cdr_reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 from sipherd.explain.calls import Call, build_call_from_cdr
 from sipherd.explain.differences import CallGroups, find_difference
 from sipherd.explain.sandbox import Sandbox
 from sipherd.explain.simulation import Outcome, simulate_call
 from sipherd.explain.snapshot import NodeSnapshot
+from workers.cdrs.reader import PROBLEM_DAMAGED_DATA, CdrReader, UnreadableCdrLine
 
 _MAX_LISTED_PROBLEMS: Final = 20
 _MAX_LISTED_NUMBERS: Final = 4

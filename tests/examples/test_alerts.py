@@ -24,6 +24,7 @@ impaired{cause="cdr_tables"}                     0     1     CannotWriteCdrs
 cdr_copy_lag_seconds                             2     31    CdrCopiesBehind
 cdr_copy_failures_total                          0     0+9   CdrCopiesBehind
 cdr_copy_gaps                                    0     1     CdrCopiesIncomplete
+cdr_space_problems                               0     1     CdrSpaceLow
 cdr_copies_deleted_early_total                   0     0+1   CdrCopiesFull
 impaired{cause="provisioning"}                   0     1     ProvisioningOutdated
 database_up{database="0"}                        1     0     DatabaseDown

@@ -77,7 +77,7 @@ def test_unwritable_cdr_file_is_reported_before_the_first_call(make_server):
     spool = server.directory / "spool"
     spool.mkdir()
     server.start()
-    spool.rmdir()
+    spool.rename(spool.with_name("gone"))
     # a policy with its own password source needs no subscriber table
     reason = wait_for_health(server, HealthStatus.NOT_SYNCED, "CDR")
     assert reason == "impaired: the CDR file cannot be written: No such file or directory"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import signal
@@ -69,6 +70,19 @@ def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_pa
     ProvisioningEndToEndTest(api, [("127.0.0.1", node.port)]).run()
     assert "provisioned" in node.log
     assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + API_BEARER_TOKEN, node.log)
+
+
+@only_on("sqlite")
+def test_cdrs_of_a_single_node_are_served(start, tmp_path):
+    cdrs = [{"did": "1.1.1", "end": int(time.time()) - 60, "answer": 1, "billed_to": "+4930555100@example.com"}]
+    (tmp_path / "calls.jsonl").write_text(json.dumps(cdrs[0]) + "\n")
+    api, _ = start(f'[dialog]\ncdr_file = "{tmp_path}/calls.jsonl"\n')
+    query = f"?user=+4930555100@example.com&from={cdrs[0]['end']}&to={cdrs[0]['end'] + 1}"
+    wait_for(lambda: api.request("GET", f"cdrs{query}").body == {"items": cdrs, "next": None, "problems": []})
+    assert api.request_and_assert_status(200, "GET", f"cdrs/totals{query}")["totals"]["answered"] == 1
+    assert_problem(api.request("GET", "cdrs?tenant="), 422, "tenant")
+    assert api.request("GET", "cdrs", headers={"Authorization": ""}).status == 401
+    assert api.request("DELETE", "cdrs").status == 405
 
 
 def rule(*names: str, **more: object) -> dict[str, object]:

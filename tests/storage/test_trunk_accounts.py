@@ -74,7 +74,7 @@ def test_each_command_is_in_effect_at_once(site):
 
 
 @only_on("sqlite")
-def test_cdrs_name_the_customer_and_the_numbers_before_the_carriers_prefix(site):
+def test_cdrs_name_the_customer_and_the_numbers_before_the_carriers_prefix(site, capsys):
     site.node.start()
     site.add_acme()
     assert site.try_calls() == WORKING
@@ -85,6 +85,10 @@ def test_cdrs_name_the_customer_and_the_numbers_before_the_carriers_prefix(site)
         (ACME, "770" + LANDLINE[3:], LANDLINE, DESK, None),
         (CARRIER, "", DESK, "+4940111111", ACME),
     }
+    options = ("--user", ACME, "--answered", "--totals-by", "user", "--wait", "0")
+    run_command(["cdr", "export", *options, "-c", str(site.node.config_path)])
+    payers = {json.loads(line)["user"] for line in capsys.readouterr().out.splitlines()}
+    assert payers == {ACME, ""}, "the payer of an incoming call is hidden"
     assert "north" in site.run("explain", LANDLINE, "--source", PBX)
 
 

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from workers.archiver.catalog import Catalog
-from workers.archiver.store import CopyStore
+from workers.cdrs.catalog import Catalog
+from workers.cdrs.store import CopyStore
 from workers.runtime.archiver_link import ALL_PEERS
 
 DATA_BYTES_PER_MESSAGE: Final = 32_768  # it delays replication by less than a snapshot's window does

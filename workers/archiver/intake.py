@@ -14,15 +14,19 @@ from typing import Final
 import orjson
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
-from workers.archiver.catalog import GapCause, SourceGap
-from workers.archiver.store import CopyStore, compress_member, summarize_member
+from workers.cdrs.catalog import DAY_MS, MAX_SEGMENTS, GapCause, SourceGap
+from workers.cdrs.members import compress_member
+from workers.cdrs.store import CopyStore, summarize_member
 from workers.runtime.cdr_follower import CdrFileReader
 from workers.runtime.cdr_journal import CdrFilePosition, find_skipped_files, lists_all_files, read_journal
+from workers.settings.storage import DialogSettings
 from workers.system.terminal_json import terminal_safe_json
 
-DAY_MS: Final = 86_400_000
 # A file's CDRs are not in the order of their ends, because some are delayed.
 _DISORDER_MS: Final = 3_600_000
+_SEGMENT_BYTES: Final = 16 << 20
+_SEGMENTS_PER_LIMIT: Final = 256
+_SEGMENTS_PER_TOTAL: Final = 128
 
 
 class CdrIntake:
@@ -35,13 +39,13 @@ class CdrIntake:
         # Each run begins a new segment, because the disk may have been rolled back to a shorter one than the peers'.
         self.segment_name = ""
 
-    def copy_batch(self, now_ms: int, expired_before_ms: int, segment_bytes: int) -> bool:
+    def copy_batch(self, now_ms: int, expired_before_ms: int, settings: DialogSettings) -> bool:
         """Copy the next batch; return False if there was none. Raise OSError also while the files are being rotated."""
         state, journal = self._store.state, read_journal(self._journal_path)
         before = state.position = state.position or self._choose_start(expired_before_ms)
         cdrs, after = self._reader.read_next_cdr_batch(before)
         if cdrs:
-            self._append(cdrs, now_ms, segment_bytes)
+            self._append(cdrs, now_ms, settings)
         if skipped := find_skipped_files(journal, before, after):
             next_file_ms = now_ms if after is None or after == before else after.end_time_of_first_cdr_ms
             self._record_removed_files(skipped, min(now_ms, next_file_ms + _DISORDER_MS))
@@ -73,8 +77,16 @@ class CdrIntake:
             SourceGap(cause=GapCause.REMOVED_FILE, first_ms=first_ms, last_ms=last_ms, predates_source=predates_source)
         )
 
-    def _append(self, cdrs: list[CdrFields], now_ms: int, segment_bytes: int) -> None:
+    def _find_segment_limits(self, settings: DialogSettings) -> tuple[int, int]:
+        """Return a segment's largest size and time span in ms. Both grow, so that the catalog can list all segments."""
+        days = 1 + settings.cdr_copy_days * (1 + len(self._store.state.peers)) // (MAX_SEGMENTS // 2)
+        if settings.cdr_copy_bytes is not None:
+            return settings.cdr_copy_bytes // _SEGMENTS_PER_LIMIT, days * DAY_MS
+        return max(_SEGMENT_BYTES, sum(self._store.catalog.stored_bytes.values()) // _SEGMENTS_PER_TOTAL), days * DAY_MS
+
+    def _append(self, cdrs: list[CdrFields], now_ms: int, settings: DialogSettings) -> None:
         catalog = self._store.catalog
+        segment_bytes, segment_ms = self._find_segment_limits(settings)
         member = compress_member(terminal_safe_json(b"".join(orjson.dumps(cdr) + b"\n" for cdr in cdrs)))
         added = summarize_member(cdrs, 0)
         segment = catalog.segments.get(self.segment_name)
@@ -82,7 +94,7 @@ class CdrIntake:
             segment is None
             or segment.size != catalog.stored_bytes.get(self.segment_name)
             or segment.size + len(member) > segment_bytes
-            or added.last_ms - segment.first_ms > DAY_MS  # a segment expires as a whole
+            or added.last_ms - segment.first_ms > segment_ms  # a segment expires as a whole
         ):
             created = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_ms // 1_000))
             self.segment_name = f"{catalog.own_source.node}-{created}-{secrets.token_hex(4)}.copy"

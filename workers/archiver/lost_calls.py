@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from workers.archiver.catalog import GapCause, SourceGap
-from workers.archiver.store import StoreState, TableLoss
+from workers.cdrs.catalog import GapCause, SourceGap
+from workers.cdrs.store import StoreState, TableLoss
 
 _PEER_WAIT_MS: Final = 30_000  # for the cluster link to come up after a boot
 

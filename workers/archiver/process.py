@@ -10,18 +10,21 @@ import select
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import islice
 from typing import Final
 
 from proxy.limits import counters
 from proxy.shm.table_integrity import table_intact_since_ms
-from workers.archiver.completeness import find_latest_sources
 from workers.archiver.dialog_scan import DialogScan
 from workers.archiver.exchange import SegmentExchange
-from workers.archiver.intake import DAY_MS, CdrIntake
+from workers.archiver.indexer import Indexer
+from workers.archiver.intake import CdrIntake
 from workers.archiver.lost_calls import note_start, settle_table_loss
 from workers.archiver.peers import list_dialog_peers, list_peers
 from workers.archiver.report import CopyReporter
-from workers.archiver.store import CopyStore
+from workers.cdrs.catalog import DAY_MS
+from workers.cdrs.completeness import find_latest_sources
+from workers.cdrs.store import CopyStore
 from workers.runtime import archiver_link
 from workers.runtime.cdr_follower import read_file_signature
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
@@ -41,12 +44,12 @@ _FILE_CHECK_INTERVAL_S: Final = 10.0
 _VERIFICATION_INTERVAL_S: Final = 3_600.0  # one segment each time
 _MESSAGES_PER_TICK: Final = 64
 _MAX_MESSAGE_BYTES: Final = 1 << 18
-_SEGMENTS_PER_LIMIT: Final = 256
+_VERIFIED_MEMBERS_PER_TICK: Final = 20
 _LAST_COPY_TIMEOUT_S: Final = 1.0
 
 
 class Archiver:
-    """Copies this node's CDRs into segments, and exchanges segments with the peers."""
+    """Copies this node's CDRs into segments, exchanges segments with any peers, and has them indexed."""
 
     def __init__(self, context: ChildProcessContext, now: float, now_ms: int) -> None:
         config = context.config
@@ -59,6 +62,7 @@ class Archiver:
         self._intake = CdrIntake(self._store, self._cdr_file, config.node.runtime_dir / CDR_JOURNAL_FILE)
         self._exchange = SegmentExchange(self._store, self._send)
         self._reporter = CopyReporter(context, self._store, self._exchange, now)
+        self._indexer = Indexer(self._store.directory, self._reporter.on_index_failure)
         self._counters = context.tables.process_table.counters(context.process_table_row)
         self._nodes_without_cdrs: set[int] = set()
         self._read_signature: object = None  # of the CDR file, when it was last read to its end
@@ -66,6 +70,7 @@ class Archiver:
         self._changed_at = now
         self._next_verification_at = now + _VERIFICATION_INTERVAL_S
         self._verified_segment = ""
+        self._verification: Iterator[None] = iter(())
         assert context.tables.dialogs is not None
         self._dialog_scan = DialogScan(context.tables.dialogs, context.heartbeat_and_yield_cpu)
         note_start(self._store.state, table_intact_since_ms(context.tables.dialogs), now_ms)
@@ -78,10 +83,12 @@ class Archiver:
         if now >= self._next_verification_at:
             self._next_verification_at = now + _VERIFICATION_INTERVAL_S
             names = sorted(self._store.catalog.stored_bytes, key=lambda name: (name <= self._verified_segment, name))
-            self._verify_segment(names[0] if names else "", now)
+            self._start_verification(names[0] if names else "")
         message_count = self._receive_messages(now)
         self._dialog_scan.run_if_due(now, now_ms)
         has_more = self._copy_own_cdrs(now, now_ms)
+        has_more |= self._continue_verification(now)
+        self._indexer.tick(self._store.catalog.stored_bytes, now, now_ms)
         if self._store.has_changed:
             self._changed_at = now
         interval_s = _MIN_CATALOG_INTERVAL_S if self._store.has_changed else _CATALOG_INTERVAL_S
@@ -108,6 +115,7 @@ class Archiver:
             if not self._exchange.is_awaiting_live_peer(now):
                 break
             poll.poll(_POLL_INTERVAL_MS)
+        self._indexer.stop()
         self._store.state.has_stopped_idle = self._dialog_scan.are_all_cdrs_written()
         self._save(now)
 
@@ -134,13 +142,20 @@ class Archiver:
                 self._context.heartbeat()
         self._read_signature = None
 
-    def _verify_segment(self, name: str, now: float) -> None:
-        self._verified_segment = name
+    def _start_verification(self, name: str) -> None:
+        self._verified_segment, self._verification = name, self._store.verify(name)
+
+    def _continue_verification(self, now: float) -> bool:
+        """Verify a slice of a segment, because a large one would hold up new CDRs. Return True if more is left."""
+        if self._verified_segment not in self._store.catalog.stored_bytes:
+            self._verification = iter(())
         with self._reporting_disk_errors(now):
-            for _ in self._store.verify(name) if name in self._store.catalog.stored_bytes else ():
-                self._context.heartbeat()
+            return len([*islice(self._verification, _VERIFIED_MEMBERS_PER_TICK)]) == _VERIFIED_MEMBERS_PER_TICK
+        return False
 
     def _send(self, node: int, message: bytes) -> None:
+        if not self._context.config.cluster.is_clustering_enabled:
+            return
         data = node.to_bytes(2, "little") + message
         send_internal_message(self._context, CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage.CDR_COPY, data)
 
@@ -170,7 +185,7 @@ class Archiver:
             self._store.catalog.forgotten_gaps.add(key)
             self._store.has_changed = True
         elif command.startswith(archiver_link.VERIFY_COMMAND):
-            self._verify_segment(command.removeprefix(archiver_link.VERIFY_COMMAND).decode(errors="replace"), now)
+            self._start_verification(command.removeprefix(archiver_link.VERIFY_COMMAND).decode(errors="replace"))
         self._saved_at = float("-inf")
 
     def _on_peer_message(self, node: int, message: bytes, now: float) -> None:
@@ -182,11 +197,10 @@ class Archiver:
 
     def _copy_own_cdrs(self, now: float, now_ms: int) -> bool:
         """Copy a batch of new CDRs. Return True if more may be waiting."""
-        segment_bytes = self._context.config.dialog.cdr_copy_bytes // _SEGMENTS_PER_LIMIT
         with self._reporting_disk_errors(now):
             signature = read_file_signature(self._cdr_file)
             if signature != self._read_signature:
-                if self._intake.copy_batch(now_ms, self._find_expiry_ms(now_ms), segment_bytes):
+                if self._intake.copy_batch(now_ms, self._find_expiry_ms(now_ms), self._context.config.dialog):
                     return True
                 self._read_signature = signature
             if self._store.state.table_loss is None:

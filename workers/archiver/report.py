@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.limits import counters
-from workers.archiver.catalog import GapCause
-from workers.archiver.completeness import find_gaps
 from workers.archiver.exchange import SegmentExchange
-from workers.archiver.intake import DAY_MS
-from workers.archiver.store import CopyStore
+from workers.cdrs.catalog import DAY_MS, GapCause
+from workers.cdrs.completeness import find_gaps
+from workers.cdrs.space import list_space_problems
+from workers.cdrs.store import CopyStore
 from workers.runtime.child import ChildProcessContext
 
 _ERROR_LOG_INTERVAL_S: Final = 60.0
+_FORECAST_INTERVAL_S: Final = 30.0
 _ERROR_EXPIRY_S: Final = 5.0  # a lasting error recurs sooner
 
 
@@ -27,7 +28,7 @@ class CopyReporter:
         self._unconfirmed_sizes: dict[str, int] = {}
         self._unconfirmed_since = now
         self._logged_gaps: set[str] = set()
-        self._next_error_log_at = self._error_expires_at = now
+        self._next_error_log_at = self._error_expires_at = self._next_forecast_at = now
 
     def on_own_cdrs_copied(self, now: float) -> None:
         """Record that the CDR file has been read to its end."""
@@ -42,12 +43,21 @@ class CopyReporter:
             path = error.filename or self._store.directory
             self._context.log.error("cannot copy CDRs, will retry", file=path, reason=error.strerror)
 
+    def on_index_failure(self, reason: str) -> None:
+        """Log that the index could not be updated."""
+        self._context.log.warning("cannot index CDRs, will retry", reason=reason)
+
     def publish(self, now: float, now_ms: int) -> None:
         """Update the gauges, and log new gaps."""
         catalog = self._store.catalog
         if now >= self._error_expires_at:
             catalog.own_source.disk_errno = 0
-        if self._exchange.is_on_a_peer(self._unconfirmed_sizes.items()):
+        if now >= self._next_forecast_at:
+            self._next_forecast_at = now + _FORECAST_INTERVAL_S
+            problems = list_space_problems(catalog, self._context.config.dialog, now_ms)
+            self._counters.set(counters.CDR_SPACE_PROBLEMS, len(list(problems)))
+        is_single_node = not self._context.config.cluster.is_clustering_enabled
+        if is_single_node or self._exchange.is_on_a_peer(self._unconfirmed_sizes.items()):
             self._unconfirmed_sizes, self._unconfirmed_since = dict(catalog.stored_bytes), now
         lag_s = now - min(self._unconfirmed_since, self._own_cdrs_copied_at)
         self._counters.set(counters.CDR_COPY_LAG_SECONDS, max(int(lag_s), 0))

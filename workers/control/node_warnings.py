@@ -15,7 +15,7 @@ from proxy.features.gateways.registration import (
     STATE_WRONG_CREDENTIALS,
 )
 from proxy.features.media.relay_audio import is_suspected_row
-from proxy.limits.counters import CDR_COPY_GAPS, CDR_COPY_LAG_SECONDS, INVALID_USER_SETTINGS
+from proxy.limits.counters import CDR_COPY_GAPS, CDR_COPY_LAG_SECONDS, CDR_SPACE_PROBLEMS, INVALID_USER_SETTINGS
 from proxy.shm.gateway_table import IS_DOWN_FIELD, REGISTRATION_STATE_FIELD
 from workers.runtime.archiver_link import CDR_STATUS_ADVICE
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
@@ -128,9 +128,14 @@ def outdated_streams_warnings(context: ChildProcessContext, now: float) -> Itera
 
 
 def cdr_copy_warnings(context: ChildProcessContext) -> Iterator[str]:
-    """Yield a warning if CDRs have no copy on a peer, and one if the copies have a gap."""
+    """Yield a warning for each of these: CDRs have no copy on a peer, the copies have a gap, or space runs out."""
     if context.tables.process_table.counter_total(CDR_COPY_LAG_SECONDS) > _MAX_CDR_COPY_LAG_S:
-        yield f"CDRs are on this node only, because no peer has confirmed their copies: {CDR_STATUS_ADVICE}"
+        if context.config.cluster.is_clustering_enabled:
+            yield f"CDRs are on this node only, because no peer has confirmed their copies: {CDR_STATUS_ADVICE}"
+        else:
+            yield f"the CDR copies are behind the CDR file: {CDR_STATUS_ADVICE}"
+    if context.tables.process_table.counter_total(CDR_SPACE_PROBLEMS):
+        yield f"the space for CDRs is running out: {CDR_STATUS_ADVICE}"
     if context.tables.process_table.counter_total(CDR_COPY_GAPS):
         yield f"the CDR copies have a gap: {CDR_STATUS_ADVICE}"
 

@@ -106,7 +106,6 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
         Requirement(
             "[dialog] enabled = true and cdr_file", lambda _, own: own.writes_cdr_file
         ): "cdr_copies cdr_copy_days cdr_copy_bytes",
-        _CLUSTER: "cdr_copies cdr_copy_days cdr_copy_bytes",
         _sibling("cdr_copies"): "cdr_copy_days cdr_copy_bytes",
         Requirement('db_mode = "delayed"', lambda _, own: own.db_mode == DIALOG_MODE_DELAYED): "db_update_period",
     },

@@ -213,8 +213,8 @@ class Config(SettingsSection):
 
     @property
     def keeps_cdr_copies(self) -> bool:
-        """True if this node exchanges copies of the CDRs with its peers."""
-        return self.cluster.is_clustering_enabled and self.dialog.writes_cdr_file and self.dialog.cdr_copies
+        """True if this node keeps copies of the CDRs for queries, and exchanges them with any peers."""
+        return self.dialog.writes_cdr_file and self.dialog.cdr_copies
 
     def replicated_data_kinds(self, cluster_settings: ClusterMembershipSettings) -> frozenset[str]:
         """Return the kinds of data that one cluster replicates, such as "location" and "dialogs".

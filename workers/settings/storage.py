@@ -253,13 +253,19 @@ class DialogSettings(SettingsSection):
     """
 
     cdr_copies: StrictBool = True
-    """In a cluster, keep a copy of every node's CDRs on every node; see docs/billing.md#copies-on-every-node."""
+    """Keep a compressed and indexed copy of the CDRs for `sipherd cdr export`, in a cluster of every node's on every
+    node; see docs/billing.md#copies-on-every-node.
+    """
 
     cdr_copy_days: Annotated[WholeNumber, Field(ge=1, le=3_650), RELOADABLE] = 100
     """Days after which a copy is deleted. The server never deletes a CDR file."""
 
-    cdr_copy_bytes: Annotated[SizeInBytes, Field(ge=1 << 20, le=1 << 40), RELOADABLE] = 1 << 32
-    """Disk space for the compressed copies of all nodes. When it is full, the oldest are deleted."""
+    cdr_copy_bytes: Annotated[
+        Annotated[SizeInBytes, Field(ge=1 << 20, le=1 << 40)] | None, Field(examples=[1 << 36]), RELOADABLE
+    ] = None
+    """Disk space for the compressed copies of all nodes, without their index. When it is full, the oldest are deleted
+    before `cdr_copy_days`. If omitted, there is no limit.
+    """
 
     cdr_tables: StrictBool = False
     """Also write CDRs to the table `acc` or `missed_calls` of each database in `[storage]`."""

@@ -20,6 +20,23 @@ def parse_iso_time(text: str) -> datetime:
     return datetime.fromisoformat(_DATE_BEFORE_OFFSET.sub(r"\1T00:00", text.strip()))
 
 
+def parse_time_ms(text: str) -> int:
+    """Return the Unix time in ms of a Unix time, or of an ISO 8601 date or time, which by default is local.
+
+    Raise ValueError with advice for the user.
+    """
+    if re.fullmatch(r"[0-9]{9,10}(\.[0-9]+)?", text):
+        return round(float(text) * 1_000)
+    try:
+        moment = parse_iso_time(text)
+        time_ms = max(round(moment.timestamp() * 1_000), 0)
+    except (ValueError, OverflowError):
+        raise ValueError("write 2026-12-01, 2026-12-01T08:30, 2026-12-01T08:30Z or a Unix time") from None
+    if moment.tzinfo is None and (error := find_time_zone_error()):
+        raise ValueError(error)
+    return time_ms
+
+
 def find_time_zone_error(environment: Mapping[str, str] = os.environ) -> str:
     """Return why local times would be wrong, or "". The C library takes a time zone that it cannot find for UTC."""
     zone = environment.get("TZ", "").removeprefix(":")

@@ -99,11 +99,15 @@ def end_ms_of_rank(rank: int) -> int:
     return read_ranked_end(rank)[1]
 
 
-def summarize_cdr(cdr: CdrFields) -> CdrSummary:
-    """Return a CDR's summary. A missing or invalid `start` counts as 0."""
+def read_start_ms(cdr: CdrFields) -> int:
+    """Return a CDR's start. A missing or invalid one counts as 0."""
     start = cdr.get("start")
-    is_valid = isinstance(start, int | float) and 0 <= start < _MAX_CALL_END_TIME_MS / 1_000
-    return CdrSummary(call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), round(cdr["start"] * 1_000) if is_valid else 0)
+    return round(start * 1_000) if isinstance(start, int | float) and 0 <= start < _MAX_CALL_END_TIME_MS / 1_000 else 0
+
+
+def summarize_cdr(cdr: CdrFields) -> CdrSummary:
+    """Return a CDR's summary."""
+    return CdrSummary(call_key_of_cdr(cdr), rank_duplicate_cdr(cdr), read_start_ms(cdr))
 
 
 class DistinctCalls:

@@ -56,7 +56,9 @@ def test_gauges_are_exactly_the_per_process_current_values():
     gauges = {
         name for name, column in counters.SHM_COLUMN_BY_COUNTER_NAME.items() if column in counters.SHM_COLUMNS_OF_GAUGES
     }
-    cdr_copies = {f"sipherd:cdr_copy_{name}" for name in ("lag_seconds", "bytes", "gaps")}
+    cdr_copies = {f"sipherd:cdr_copy_{name}" for name in ("lag_seconds", "bytes", "gaps")} | {
+        "sipherd:cdr_space_problems"
+    }
     assert gauges == loads | cdr_copies | others
 
 

@@ -18,6 +18,7 @@ import h11
 import orjson
 from sqlalchemy.engine import make_url
 
+from workers.control.api.cdrs import CDR_TOTALS_PATH, CDRS_PATH, handle_cdr_request
 from workers.control.api.handler import RequestHandler
 from workers.control.api.kept_resources import KeptResources
 from workers.control.api.openapi import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE, build_document
@@ -63,6 +64,7 @@ class ApiEndpoint(HttpCommandEndpoint):
     ) -> None:
         super().__init__(process_context, address, run, commands, forks)
         self._recording_runner = forks.with_own_slots()
+        self._cdr_runner = forks.with_own_slots()
         self._resources = KeptResources(process_context)
         self._pool = ProcessPool(forks.with_own_slots(), self._execute, self._resources.close)
         self._requests_in_progress: set[asyncio.Task[HttpResponse]] = set()
@@ -84,10 +86,12 @@ class ApiEndpoint(HttpCommandEndpoint):
             methods = tuple(read_method.decode() for read_method in READ_ONLY_HTTP_METHODS)
         else:
             self._identify_by_token(request)
-            is_recording = bool(find_call_id(path))
-            methods = (
-                RECORDING_METHODS if is_recording else _resolve_api_path_or_raise_404(request).allowed_http_methods
-            )
+            if path in (CDRS_PATH, CDR_TOTALS_PATH):
+                methods = ("GET",)
+            elif find_call_id(path):
+                methods = RECORDING_METHODS
+            else:
+                methods = _resolve_api_path_or_raise_404(request).allowed_http_methods
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
@@ -133,8 +137,13 @@ class ApiEndpoint(HttpCommandEndpoint):
         return await asyncio.shield(task)
 
     async def _respond_from_child_process(self, request: h11.Request, body: bytes, operator: Operator) -> HttpResponse:
+        path = request_path(request).decode()
         try:
-            if call_id := find_call_id(request_path(request).decode()):
+            if path in (CDRS_PATH, CDR_TOTALS_PATH):
+                query = request.target.partition(b"?")[2].decode()
+                execute = partial(handle_cdr_request, self._process_context.config, path, query)
+                output = (await self._cdr_runner.run_in_child_process(execute))[:]
+            elif call_id := find_call_id(path):
                 execute = partial(self._execute_recording_request, request, call_id, body, operator)
                 output = (await self._recording_runner.run_in_child_process(execute))[:]
             else:

@@ -94,7 +94,7 @@ class RequestHandler:
             return self._handle_patch(parse_batch(self._api_resource_type, body, headers, self._config))
         if not self._parsed_request_path.path_segments:
             after, limit, filters = parse_list_query(
-                self._api_resource_type, request.target.partition(b"?")[2].decode()
+                self._api_resource_type.filters, request.target.partition(b"?")[2].decode()
             )
             return HTTPStatus.OK, self._query_first_reachable_database(
                 lambda store: store.list_records(after, limit, **filters)

@@ -8,6 +8,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 
+from workers.control.api.cdrs import CDR_FILTERS, CDR_SCHEMAS, CDR_TOTALS_PARAMETERS, CDR_TOTALS_PATH, CDRS_PATH
 from workers.control.api.recording import RECORDING_PATH, RECORDING_SCHEMAS
 from workers.control.api.requests import BASE_PATH, DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.http_endpoint import MAX_BODY_BYTES
@@ -80,6 +81,8 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         paths[collection] = _operations_for_collection(resource)
         paths[f"{collection}/{placeholders}"] = _operations_for_one_record(resource)
     paths[RECORDING_PATH] = _operations_for_recording()
+    paths[CDRS_PATH] = _operations_for_cdrs("list_cdrs", "CdrPage", CDR_FILTERS, *_PAGING_PARAMETERS)
+    paths[CDR_TOTALS_PATH] = _operations_for_cdrs("sum_cdrs", "CdrSummary", CDR_TOTALS_PARAMETERS)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -92,7 +95,7 @@ def build_document(resources: Collection[ApiResource]) -> JsonObject:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": _build_schemas(resources) | RECORDING_SCHEMAS,
+            "schemas": _build_schemas(resources) | RECORDING_SCHEMAS | CDR_SCHEMAS,
         },
     }
 
@@ -196,6 +199,14 @@ def _operations_for_recording() -> JsonObject:
         | require_body("RecordingStart"),
         "put": _build_operation("calls", "put_recording", changed, 400, 404, 413) | require_body("Recording"),
     }
+
+
+def _operations_for_cdrs(operation_id: str, schema: str, filters: dict[str, str], *others: JsonObject) -> JsonObject:
+    parameters = [
+        {"name": name, "in": "query", "description": text, "schema": _STRING_SCHEMA} for name, text in filters.items()
+    ]
+    found = {200: _build_response(CDR_SCHEMAS[schema]["description"], schema)}
+    return {"get": _build_operation("cdrs", operation_id, found) | {"parameters": [*parameters, *others]}}
 
 
 def _build_operation(tag: str, operation_id: str, success_responses: dict[int, JsonObject], *errors: int) -> JsonObject:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import parse_qsl, unquote
@@ -69,16 +69,22 @@ def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
     return _canonical_id(target.resource, "/".join(values), path, config)
 
 
-def parse_list_query(resource: ApiResource, query: str) -> tuple[str, int, dict[str, str]]:
-    """Return the `after` and `limit` parameters of a query string, and the filters in it."""
+def parse_query(known_names: Collection[str], query: str) -> dict[str, str]:
+    """Return the parameters of a query string, each of which must be known and be given once."""
     # Ids have no spaces, but many start with a "+" that the client has not encoded.
     pairs = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True)
-    values, known_names = dict(pairs), ("after", "limit", *resource.filters)
+    values = dict(pairs)
     for name in values:
         if name not in known_names:
             raise make_invalid_value_error((name,), f"is not a query parameter; use {' and '.join(known_names)}")
         if sum(name == given_name for given_name, _ in pairs) > 1:
             raise make_invalid_value_error((name,), "is given more than once")
+    return values
+
+
+def parse_list_query(filter_names: Collection[str], query: str) -> tuple[str, int, dict[str, str]]:
+    """Return the `after` and `limit` parameters of a query string, and the filters in it."""
+    values = parse_query(("after", "limit", *filter_names), query)
     after, limit = values.pop("after", ""), values.pop("limit", str(DEFAULT_PAGE_SIZE))
     if len(after) > MAX_CURSOR_CHARS or "\0" in after:
         raise make_invalid_value_error(("after",), "must be the value of `next` from the previous page")

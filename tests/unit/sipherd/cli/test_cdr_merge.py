@@ -11,9 +11,9 @@ from itertools import combinations, permutations
 import pytest
 
 from proxy.errors import SipherdError
-from sipherd.cli import cdr_reader
 from sipherd.cli.command_line import run_command
 from tests.support.workers.repeated_calls import REPEATED_CALLS
+from workers.cdrs import reader
 
 
 def cdr(number: int = 1, **more: object) -> dict[str, object]:
@@ -29,7 +29,7 @@ def lines(*cdrs: dict[str, object]) -> bytes:
 def merge(tmp_path, capfd, monkeypatch):
     """Return a function that merges files with given contents: exit status, CDRs and messages."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(cdr_reader, "MAX_CDR_CHARS", 300)  # so that CDRs span chunks
+    monkeypatch.setattr(reader, "MAX_CDR_CHARS", 300)  # so that CDRs span chunks
 
     def run(*contents: bytes, options: tuple[str, ...] = ()):
         for number, content in enumerate(contents):

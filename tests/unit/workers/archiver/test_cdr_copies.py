@@ -6,7 +6,9 @@ import gzip
 import json
 import os
 import random
+import re
 import shutil
+import signal
 import time
 import zlib
 from argparse import ArgumentTypeError
@@ -23,9 +25,12 @@ from sipherd.cli import cdr_export
 from sipherd.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from tests.support.sizes import sized
 from tests.support.workers.child_fixtures import close_table_files
-from workers.archiver.catalog import MAX_SEGMENTS
-from workers.archiver.intake import DAY_MS
 from workers.archiver.process import Archiver
+from workers.cdrs import copies, index_files
+from workers.cdrs.catalog import DAY_MS, MAX_SEGMENTS
+from workers.cdrs.copies import CdrCopies
+from workers.cdrs.store import CopyStore
+from workers.control.api.cdrs import CDR_TOTALS_PATH, CDRS_PATH, handle_cdr_request
 from workers.control.node_warnings import cdr_copy_warnings
 from workers.runtime.archiver_link import NO_CDRS_MESSAGE, READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
@@ -45,9 +50,7 @@ runtime_dir = "var"
 udp = ["127.0.0.{number}:5060"]
 [location]
 capacity = 100
-[cluster]
-insecure = true
-peers = {{ {peers} }}
+{cluster}
 [dialog]
 enabled = true
 capacity = 100
@@ -64,7 +67,8 @@ class Node:
 
     def configure(self, settings="", members=None):
         peers = ", ".join(f'{each} = "tcp://127.0.0.{each}:5555"' for each in members or self.cluster.nodes)
-        (self.directory / "sipherd.toml").write_text(CONFIG.format(number=self.number, peers=peers) + settings)
+        section = f"[cluster]\ninsecure = true\npeers = {{ {peers} }}" if len(self.cluster.nodes) > 1 else ""
+        (self.directory / "sipherd.toml").write_text(CONFIG.format(number=self.number, cluster=section) + settings)
         self.config = load_config(self.directory / "sipherd.toml")
         if self.context is not None:
             self.context.config = self.config
@@ -88,6 +92,7 @@ class Node:
     def kill(self):
         if self.archiver is not None:
             self.archiver.socket.close()
+            self.archiver._indexer.stop()
         self.archiver = None
 
     def lose_disk(self):
@@ -135,7 +140,8 @@ class Node:
 
     def export(self, from_ms=0, to_ms=None):
         """Return the exported IDs, and why they may be incomplete: "" if they are not."""
-        status = cdr_export.export_period(self.config, from_ms, to_ms or self.cluster.now_ms - 6_000, wait_s=0)
+        to_ms = to_ms or self.cluster.now_ms - 6_000
+        status = cdr_export.export_period(self.config, from_ms, to_ms, 0, cdr_export.Report())
         output, messages = self.cluster.capsys.readouterr()
         self.exported = [json.loads(line) for line in output.splitlines()]
         ids = {cdr["did"] for cdr in self.exported}
@@ -176,8 +182,8 @@ class Cluster:
 @pytest.fixture
 def cluster(tmp_path, log, capsys, monkeypatch):
     cluster = Cluster(tmp_path, log, capsys)
-    monkeypatch.setattr(cdr_export, "wall_ms", lambda: cluster.now_ms)
-    monkeypatch.setattr(cdr_export, "wait_for", lambda *_: cluster.run(0.25))
+    monkeypatch.setattr(copies, "wall_ms", lambda: cluster.now_ms)
+    monkeypatch.setattr(copies, "_wait_for", lambda *_: cluster.run(0.25))
     monkeypatch.setattr(os, "fsync", lambda _: None)
     monkeypatch.setattr(os, "fdatasync", lambda _: None)
     yield cluster
@@ -254,8 +260,7 @@ def test_replaced_node_gets_its_own_cdrs_back_and_the_gap_lasts_until_it_is_acce
         assert (node.export(0, before_ms), node.export(after_ms)) == ((written, ""), (set(), ""))
         assert "have a gap" in node.warnings
     assert sum("gap in the CDR copies" in line for line in lines) == 2
-    cdr_export.forget_gaps(second.config)
-    assert "Accepted: node 1" in cluster.capsys.readouterr().out
+    assert [gap.node for gap in CdrCopies(second.config).forget_gaps()] == [1]
     cluster.run()
     assert (first.export(), first.warnings) == ((written, ""), "")
     second.lose_disk()
@@ -275,8 +280,7 @@ def test_disk_that_is_lost_between_catalog_and_data_leaves_a_gap_that_can_be_acc
     first.start()
     cluster.run(20)
     assert "were lost before they were copied" in second.export()[1]
-    cdr_export.forget_gaps(second.config)
-    cluster.capsys.readouterr()
+    CdrCopies(second.config).forget_gaps()
     cluster.run()
     assert first.export() == second.export() == (written, "")
 
@@ -319,9 +323,8 @@ def test_accepted_gap_does_not_complete_a_period_whose_files_were_too_old_to_cop
     first.start()
     second.start()
     cluster.run()
-    cdr_export.forget_gaps(second.config)
+    CdrCopies(second.config).forget_gaps()
     cluster.run()
-    cluster.capsys.readouterr()
     for node in (first, second):
         assert "cdr_copy_days" in node.export(cluster.now_ms - 160 * DAY_MS, cluster.now_ms - 130 * DAY_MS)[1]
         assert node.export(cluster.now_ms - 99 * DAY_MS) == (recent, "")
@@ -390,9 +393,8 @@ def test_rollback_while_the_peer_was_away_is_a_gap_and_a_crash_is_none(
         assert ids == (copied if is_rolled_back else copied | uncopied)
         assert problems.count("earlier state of its disk") == bool(problems) == is_rolled_back
         assert node.export(to_ms=before_ms) == (copied, "")
-    cdr_export.forget_gaps(second.config)
+    CdrCopies(second.config).forget_gaps()
     cluster.run()
-    cluster.capsys.readouterr()
     assert first.export()[1] == second.export()[1] == ""
 
 
@@ -428,8 +430,7 @@ def test_third_node_passes_copies_on_and_a_node_that_has_left_is_a_gap(cluster):
         node.configure(members=(2, 3))
     cluster.run(20)
     assert "node 1 has left" in third.export()[1]
-    cdr_export.forget_gaps(third.config)
-    cluster.capsys.readouterr()
+    CdrCopies(third.config).forget_gaps()
     cluster.run()
     assert second.export() == (written, "")
 
@@ -479,6 +480,116 @@ def test_oldest_copies_are_deleted_at_the_size_limit(cluster):
     assert 800_000 < size == second.counter(counters.CDR_COPY_BYTES) <= 1_048_576
     assert second.counter(counters.CDR_COPIES_DELETED_EARLY) > 5
     assert (second.export(from_ms), "were deleted" in second.export()[1]) == ((last, ""), True)
+    assert "cdr_copy_bytes is full" in CdrCopies(second.config).read_status()["problems"][0]
+    assert len(first.export()[0]) == 400, "its own CDR file fills in for the deleted copies"
+
+
+def test_single_node_exports_its_cdrs_and_warns_of_nothing(cluster):
+    (node,) = cluster.create(1)
+    node.context.clusterer_mailbox = None
+    written = node.write(3)
+    node.rotate()
+    written |= node.write(2)
+    cluster.run(45)
+    assert (node.export(), node.warnings, CdrCopies(node.config).read_status()["problems"]) == ((written, ""), "", [])
+    node.archiver.stop()
+    node.kill()
+    written |= node.write()
+    cluster.run(20)
+    ids, problems = node.export()
+    assert (ids, "node 1 is down" in problems) == (written, True)
+
+
+def test_single_node_that_joins_a_cluster_under_another_id_leaves_no_gap(cluster):
+    first, second = cluster.create(starts=False)
+    first.start()
+    cluster.run()
+    alone = CopyStore(second.copies, 1, cluster.now_ms)
+    alone.save()
+    second.start()
+    written = first.write() | second.write()
+    cluster.run(20)
+    assert first.export() == second.export() == (written, "")
+
+
+def test_copies_of_a_single_node_are_rebuilt_from_its_files(cluster):
+    (node,) = cluster.create(1)
+    written = node.write(3, age_days=40)
+    node.rotate()
+    written |= node.write(2)
+    cluster.run()
+    node.kill()
+    shutil.rmtree(node.copies)
+    node.start()
+    cluster.run()
+    assert node.export() == (written, "")
+
+
+def test_disk_that_will_not_last_is_reported_days_ahead_and_a_larger_one_is_not(cluster, monkeypatch):
+    (node,) = cluster.create(1)
+    node.write(100, filler_bytes=1_000)
+    cluster.run()
+    daily_bytes = 9 * node.counter(counters.CDR_COPY_BYTES)  # with the index and the uncompressed file
+    for days, problems in ((5.5, ["will be full within 6 days"]), (14.5, [])):
+        disk = SimpleNamespace(f_bavail=(1 << 30) + int(days * daily_bytes), f_blocks=1 << 40, f_frsize=1)
+        monkeypatch.setattr(os, "statvfs", lambda _, disk=disk: disk)
+        cluster.run(31)
+        reported = CdrCopies(node.config).read_status()["problems"]
+        assert [re.search("will be .* days", each)[0] for each in reported] == problems
+        assert ("space for CDRs" in node.warnings) == bool(problems)
+
+
+def test_index_is_built_at_low_priority_and_again_after_a_crash_or_a_deletion(cluster, monkeypatch, lines):
+    def run_indexer():
+        cluster.run(11)
+        while pid := node.archiver._indexer._pid:
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            cluster.run(0.25)
+        return sorted((node.copies / "index").iterdir())
+
+    def crash(staged, _):
+        staged.write_text(str(os.getpriority(os.PRIO_PROCESS, 0)))
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    (node,) = cluster.create(1)
+    written = node.write(300, filler_bytes=1_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(index_files, "install_durably", crash)
+        assert [path.read_text() for path in run_indexer()] == ["19"]
+    assert any("cannot index CDRs" in line for line in lines)
+    cluster.now_ms += 300_000
+    (path,) = run_indexer()
+    assert (path.suffix, path.stat().st_mode & 0o027, node.export()) == (".v1", 0, (written, ""))
+    cluster.run(11)
+    shutil.rmtree(path.parent)
+    assert node.export() == (written, "")
+    assert run_indexer() == [path]
+
+
+def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
+    def get(query, path=CDRS_PATH):
+        status, _, body = handle_cdr_request(node.config, path, query).partition(b"\n")
+        return int(status), json.loads(body)
+
+    (node,) = cluster.create(1)
+    written = set()
+    for calls in (1, 7, 2):
+        written |= node.write(calls, billed_to="+4930555100@example.com", duration=0.1, cost="0.10")
+        node.write(billed_to="other@example.com")
+        cluster.run(1)
+    cluster.run()
+    filters, ids, after = f"user=+4930555100&to={cluster.now_ms // 1_000 - 6}", [], ""
+    while after is not None:
+        _, page = get(f"{filters}&limit=3&after={after}")
+        ids, after = ids + [cdr["did"] for cdr in page["items"]], page["next"]
+        assert page["problems"] == []
+    assert sorted(ids) == sorted(written)
+    totals = {"calls": 10, "answered": 10, "duration": "1.000", "priced": 10, "cost": "1.00"}
+    summary = {"totals": totals, "groups": {"example.com": totals}, "problems": []}
+    assert get(f"{filters}&by=tenant", CDR_TOTALS_PATH) == (200, summary)
+    assert get("to=2999-01-01Z")[1]["problems"] == ["the period has not ended"]
+    for query in ("user=", "from=soon", "from=2999-01-01Z", "after=x", "direction=up", "answered=1", "by=day"):
+        assert get(query)[0] == 422, query
 
 
 def test_nearly_full_disk_gets_no_copies_until_there_is_room(cluster, monkeypatch, lines):
@@ -491,11 +602,11 @@ def test_nearly_full_disk_gets_no_copies_until_there_is_room(cluster, monkeypatc
         assert not list(second.copies.glob("*.copy"))
         assert "have not arrived" in second.export()[1]
         assert "on this node only" in first.warnings
-        assert cdr_export.read_status(first.config)["problems"] == ["node 2 cannot copy CDRs: No space left on device"]
+        assert CdrCopies(first.config).read_status()["problems"] == ["node 2 cannot copy CDRs: No space left on device"]
     assert sum("cannot copy CDRs" in line for line in lines) == 1
     cluster.run()
     assert (second.export(), first.warnings) == ((written, ""), "")
-    assert cdr_export.read_status(first.config)["problems"] == []
+    assert CdrCopies(first.config).read_status()["problems"] == []
 
 
 @pytest.mark.parametrize("is_exported", [True, False], ids=["found by an export", "found by the hourly check"])
@@ -545,8 +656,7 @@ def test_lost_dialog_table_is_a_gap_unless_a_peer_ran(cluster, lines, first_faul
     assert ("has lost its dialog table" in second.export()[1]) == has_gap
     assert any("gap in the CDR copies" in line for line in lines) == has_gap
     assert second.export(to_ms=before_ms) == (written, "")
-    cdr_export.forget_gaps(second.config)
-    cluster.capsys.readouterr()
+    CdrCopies(second.config).forget_gaps()
     assert second.export() == (written, "")
 
 
@@ -565,9 +675,8 @@ def test_earlier_disk_that_returns_leaves_a_gap_that_can_be_accepted(cluster):
         written |= first.write()
         cluster.run()
         assert "has lost its disk" in second.export()[1]
-        cdr_export.forget_gaps(second.config)
+        CdrCopies(second.config).forget_gaps()
         cluster.run()
-        cluster.capsys.readouterr()
         assert first.export() == second.export() == (written, "")
 
 
@@ -593,7 +702,7 @@ def test_user_who_may_not_reach_the_server_is_told_so(cluster, monkeypatch):
 
     first, _ = cluster.create()
     cluster.run()
-    monkeypatch.setattr(cdr_export, "send_to_archiver", deny)
+    monkeypatch.setattr(copies, "send_to_archiver", deny)
     with pytest.raises(SipherdError, match="as the server's user"):
         first.export()
 

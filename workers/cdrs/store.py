@@ -1,7 +1,7 @@
 """The directory of the CDR copies: the segment files, and the state file with their catalog.
 
-A segment file is a series of gzip members, each with whole CDR lines. Its data is on the disk before the catalog counts
-it. The state file is written later, so after a crash it is corrected from the files.
+A segment's data is on the disk before the catalog counts it. The state file is written later, so after a crash it is
+corrected from the files.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import re
-import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,15 +17,15 @@ from typing import Final
 from pydantic import ValidationError
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields, parse_cdr_line
-from workers.archiver.catalog import SEGMENT_NAME_PATTERN, Catalog, Record, Segment
+from workers.cdrs.catalog import SEGMENT_NAME_PATTERN, Catalog, Record, Segment
+from workers.cdrs.fields import read_end_ms
+from workers.cdrs.members import iter_members
 from workers.runtime.cdr_journal import CdrFilePosition
 from workers.system.durable_files import create_staging_file, install_durably, sync_to_disk
 
 STATE_FILE: Final = "catalog.json"
-_FILE_MODE: Final = 0o640  # as the CDR file
-_DIRECTORY_MODE: Final = 0o750
-_GZIP_FORMAT: Final = 31  # zlib's `wbits`
-_READ_BYTES: Final = 16_384
+FILE_MODE: Final = 0o640  # as the CDR file
+DIRECTORY_MODE: Final = 0o750
 # The copies leave this much of the disk free, or a tenth of a smaller disk.
 _RESERVED_DISK_BYTES: Final = 1 << 30
 
@@ -57,26 +56,21 @@ def read_state(directory: Path) -> StoreState | None:
     return None
 
 
-def iter_members(path: Path) -> Iterator[tuple[int, list[CdrFields]]]:
-    """Yield the end offset and the CDRs of each gzip member of a segment file, until one is incomplete or damaged."""
-    with path.open("rb") as file, suppress(zlib.error):
-        member, text, data = zlib.decompressobj(_GZIP_FORMAT), b"", b""
-        while data or (data := file.read(_READ_BYTES)):
-            text += member.decompress(data)
-            data = member.unused_data
-            if member.eof:
-                yield file.tell() - len(data), [cdr for line in text.splitlines() if (cdr := parse_cdr_line(line))]
-                member, text = zlib.decompressobj(_GZIP_FORMAT), b""
+def measure_free_space(directory: Path) -> int:
+    """Return how many bytes the copies and their index may still take; less than 0 if they must stop."""
+    disk = os.statvfs(directory)
+    return disk.f_bavail * disk.f_frsize - min(_RESERVED_DISK_BYTES, disk.f_blocks * disk.f_frsize // 10)
 
 
-def compress_member(lines: bytes) -> bytes:
-    """Return CDR lines as one gzip member."""
-    return zlib.compress(lines, 3, _GZIP_FORMAT)
+def require_free_space(directory: Path) -> None:
+    """Raise OSError if the rest of the disk must be left to the CDR file."""
+    if measure_free_space(directory) < 0:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def summarize_member(cdrs: list[CdrFields], end_offset: int) -> Segment:
     """Return what a member adds to the catalog's entry for its segment."""
-    ends_ms = [round((cdr.get("end") or 0) * 1_000) for cdr in cdrs] or [0]
+    ends_ms = [*map(read_end_ms, cdrs)] or [0]
     return Segment(size=end_offset, first_ms=min(ends_ms), last_ms=max(ends_ms))
 
 
@@ -92,11 +86,14 @@ class CopyStore:
         self.has_changed = True  # since the catalog was last sent
         source = self.catalog.sources.get(self.catalog.source_id)
         if source is None or source.node != node:  # the disk may be a clone of another node's
+            earlier_id = self.catalog.source_id
             self.catalog.begin_source(node, now_ms)
+            if source is not None and len(self.catalog.sources) == 2 and not self.state.peers:
+                self.catalog.absorb_source(earlier_id)
 
     def compare_with_files(self) -> Iterator[None]:
         """Correct the catalog where a file is missing, unknown or of another size. Yield during long work."""
-        self.directory.mkdir(_DIRECTORY_MODE, exist_ok=True)
+        self.directory.mkdir(DIRECTORY_MODE, exist_ok=True)
         stored = self.catalog.stored_bytes
         names = {name for name in os.listdir(self.directory) if re.match(SEGMENT_NAME_PATTERN, name)}
         for name in stored.keys() - names:
@@ -105,23 +102,23 @@ class CopyStore:
             if (self.directory / name).stat().st_size != stored.get(name):
                 yield from self.verify(name)
 
-    def verify(self, name: str) -> Iterator[None]:
+    def verify(self, name: str) -> Generator[None, None, None]:
         """Read a segment file, and cut it off at any damage, so that the rest is fetched again. Yield meanwhile."""
         intact_bytes = 0
-        for intact_bytes, cdrs in iter_members(self.directory / name):
-            self.catalog.extend_segment(name, summarize_member(cdrs, intact_bytes))
-            yield
+        with (self.directory / name).open("rb") as file:
+            for intact_bytes, lines in iter_members(file):
+                cdrs = [cdr for line in lines if (cdr := parse_cdr_line(line))]
+                self.catalog.extend_segment(name, summarize_member(cdrs, intact_bytes))
+                yield
         os.truncate(self.directory / name, intact_bytes)
         self.catalog.stored_bytes[name] = intact_bytes
 
     def append(self, name: str, data: bytes) -> None:
         """Add bytes to a segment file, and wait until they are on the disk."""
-        self.directory.mkdir(_DIRECTORY_MODE, exist_ok=True)
-        disk = os.statvfs(self.directory)
-        if disk.f_bavail * disk.f_frsize < min(_RESERVED_DISK_BYTES, disk.f_blocks * disk.f_frsize // 10):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self.directory.mkdir(DIRECTORY_MODE, exist_ok=True)
+        require_free_space(self.directory)
         offset = self.catalog.stored_bytes.get(name, 0)
-        fd = os.open(self.directory / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE)
+        fd = os.open(self.directory / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             if os.fstat(fd).st_size < offset:  # it was deleted, and is fetched again
                 del self.catalog.stored_bytes[name]
@@ -151,9 +148,9 @@ class CopyStore:
 
     def save(self) -> None:
         """Replace the state file."""
-        self.directory.mkdir(_DIRECTORY_MODE, exist_ok=True)
+        self.directory.mkdir(DIRECTORY_MODE, exist_ok=True)
         staged = create_staging_file(self.directory / STATE_FILE)
         staged.write_text(self.state.model_dump_json())
-        staged.chmod(_FILE_MODE)
+        staged.chmod(FILE_MODE)
         install_durably(staged, self.directory / STATE_FILE)
         self.catalog.own_source.saved_version = self.catalog.own_source.version

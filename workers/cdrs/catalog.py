@@ -17,6 +17,7 @@ MAX_SEGMENTS: Final = 2_000  # the compressed catalog must fit into one message
 MAX_SOURCES: Final = 200
 MAX_GAPS_PER_SOURCE: Final = 20
 MAX_RESTARTS_PER_SOURCE: Final = 20
+DAY_MS: Final = 86_400_000
 END_OF_TIME_MS: Final = 1 << 48  # as for the end of a CDR
 
 Number = Annotated[int, Field(ge=0, le=END_OF_TIME_MS)]
@@ -136,6 +137,14 @@ class Catalog(Record):
         self.source_id = secrets.token_hex(8)
         self.sources[self.source_id] = Source(node=node, started_ms=max([now_ms, *starts_ms]), running_since_ms=now_ms)
 
+    def absorb_source(self, source_id: str) -> None:
+        """Continue the source of a single node that has got a new node ID, as when it joins a cluster.
+
+        Nothing has left with its old ID, which may also be that of its new peer.
+        """
+        self.own_source.gaps = self.sources.pop(source_id).gaps
+        self.forgotten_gaps = {key.replace(source_id, self.source_id) for key in self.forgotten_gaps}
+
     def is_source_replaced(self) -> bool:
         """Return True if this node has run with a newer disk, and has returned with an earlier one."""
         own = self.own_source
@@ -188,9 +197,11 @@ class Catalog(Record):
             self.listed_since_ms = max(self.listed_since_ms, self.sources.pop(source_id).reported_ms)
             self.rollbacks.pop(source_id, None)
 
-    def select_wanted(self, limit_bytes: int) -> list[str]:
+    def select_wanted(self, limit_bytes: int | None) -> list[str]:
         """Return the newest segments that fit into a limit, newest first, and update `wanted_since_ms`."""
         wanted, self.wanted_since_ms = [], self.listed_since_ms
+        if limit_bytes is None:
+            return self.list_newest_first()
         for name in self.list_newest_first():
             limit_bytes -= self.segments[name].size
             if limit_bytes < 0:

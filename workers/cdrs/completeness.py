@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from workers.archiver.catalog import END_OF_TIME_MS, Catalog, GapCause, Source
+from workers.cdrs.catalog import END_OF_TIME_MS, Catalog, GapCause, Source
 
 SILENT_AFTER_MS: Final = 15_000  # a running archiver reports every two seconds
 _LAST_PRINTABLE_S: Final = 253_000_000_000
@@ -38,6 +38,14 @@ class Period(NamedTuple):
     def overlaps(self, first_ms: int, last_ms: int) -> bool:
         """Return True if any time from `first_ms` to `last_ms` is in the period."""
         return first_ms < self.to_ms and last_ms >= self.from_ms
+
+    def has(self, time_ms: int) -> bool:
+        """Return True if a time is in the period."""
+        return self.from_ms <= time_ms < self.to_ms
+
+    def widen(self, margin_ms: int) -> Period:
+        """Return the period with a margin on both sides."""
+        return Period(self.from_ms - margin_ms, self.to_ms + margin_ms)
 
 
 class Gap(NamedTuple):
@@ -151,6 +159,20 @@ def _explain_incomplete_source(node: int, source: Source, now_ms: int) -> Obstac
 def describe_disk_error(source: Source) -> str:
     """Return why a node with a `disk_errno` makes no copies."""
     return f"node {source.node} cannot copy CDRs: {os.strerror(source.disk_errno)}"
+
+
+def list_uncopied_periods(catalog: Catalog, period: Period) -> list[Period]:
+    """Return the parts of a period for which this node's CDR files may have CDRs that its segments lack."""
+    node = catalog.own_source.node
+    spans = [(0, catalog.wanted_since_ms - 1)]
+    for source in catalog.sources.values():
+        if source.node == node:
+            spans += [(gap.first_ms, gap.last_ms) for gap in source.gaps if gap.cause == GapCause.UNLISTED_FILES]
+    for name, segment in catalog.segments.items():
+        if name.startswith(f"{node}-") and catalog.stored_bytes.get(name, 0) < segment.size:
+            spans.append((segment.first_ms, segment.last_ms))
+    periods = [Period(max(first_ms, period.from_ms), min(last_ms + 1, period.to_ms)) for first_ms, last_ms in spans]
+    return [each for each in periods if each.from_ms < each.to_ms]
 
 
 def count_missing_bytes(catalog: Catalog, period: Period) -> int:
