@@ -150,12 +150,18 @@ class ForkGroup:
         """Return a response as `fork` is to process it; None to wait for its retransmission.
 
         A 2xx waits while that of another fork passes the media relay, because only then is it known to be late.
+        After a takeover, it waits until the branches that it must cancel have been restored.
         """
         if 200 <= response.status < 300:
-            return None if any(each is not fork and each.has_queued_answer() for each in self.forks) else response
+            is_second = any(each is not fork and each.has_queued_answer() for each in self.forks)
+            return None if is_second or self.is_restoring() else response
         if fork is self.forks[0] or not 100 < response.status < 200:
             return response
         return _without_early_media(response, fork.status_not_counted_as_ringing == 183)
+
+    def is_restoring(self) -> bool:
+        """Return True while the policy runs again for a forward after a takeover, and has not restored its branches."""
+        return any(each.request.stored_invite_replay is not None for each in self.forwards)
 
     def on_progress(self, fork: Fork) -> None:
         """Handle a provisional response that `fork` has processed."""

@@ -6,7 +6,8 @@ the nodes' CDRs with what the parties observed.
 Two real servers run the set-up of docs/provider.md in network namespaces (requires root). Phones
 and carriers place local, incoming, outgoing, cancelled, unanswered, topology-hidden, transferred and
 forwarded calls, and send RTP through an rtpengine on each node. Every third subscriber is a PBX that is
-known by its address, and one such customer is suspended. At the end, what the parties saw is compared
+known by its address, and one such customer is suspended. A second tenant has ring and hunt groups,
+and mobiles that ring beside the phones. At the end, what the parties saw is compared
 with both nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
 
 Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause

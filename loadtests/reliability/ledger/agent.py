@@ -66,6 +66,11 @@ class Leg:
         return self.from_header.rpartition("=")[2]
 
     @property
+    def called_number(self) -> str:
+        """The user in the Request-URI of the initial INVITE."""
+        return "" if self.invite is None else self.invite.request.uri.partition(":")[2].partition("@")[0]
+
+    @property
     def sdp(self) -> str:
         """This side's offer or answer."""
         return self.agent.sdp if self.audio is None else self.audio.sdp
@@ -119,6 +124,7 @@ class UserAgent:
         self, role: str, user: str, address: Address, scheduler: Scheduler, send: Callable[[UserAgent, bytes], object]
     ) -> None:
         self.role, self.user, self.address, self.scheduler = role, user, address, scheduler
+        self.domain = DOMAIN  # of a phone
         self.requires_auth_for_calls = False
         self.is_offline = False
         self.transport = "udp"
@@ -168,7 +174,7 @@ class UserAgent:
 
     def register(self, on_response: ResponseHandler, expires_s: int = 3_600) -> None:
         """Register this agent's contact, and pass the result to `on_response`."""
-        leg = self._new_leg(f"<sip:{self.user}@{DOMAIN}>", f"sip:{DOMAIN}")
+        leg = self._new_leg(f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}")
         self.send_request(leg, "REGISTER", on_response, f"Expires: {expires_s}\r\n")
 
     def dial(self, number: str, host: str, headers: str = "", habit: Habit = Habit.NONE) -> Leg:
@@ -274,7 +280,7 @@ class UserAgent:
         return f"{self.user.lstrip('+')}-{next(self._unique_id_counter)}"
 
     def _new_leg(self, remote: str, target: str) -> Leg:
-        host = DOMAIN if self.role == "phone" else self.address[0]
+        host = self.domain if self.role == "phone" else self.address[0]
         local = f"<sip:{self.user}@{host}>;tag={self._new_unique_id()}"
         return Leg(self, f"id-{self._new_unique_id()}", local, remote, target, self.scheduler.now)
 

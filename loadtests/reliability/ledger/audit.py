@@ -189,6 +189,9 @@ def _find_ringing_violations(call: Call) -> Iterator[tuple[Kind, str]]:
             leg.invite_final_status == 487 and caller_done_at and leg.final_response_at > limit
         ):
             yield Kind.LEFT_RINGING, leg.agent.role
+    called = {leg.called_number for leg in call.callees}
+    if missed := [number for pair in call.mobiles.items() for number in pair if number not in called]:
+        yield Kind.FAILED, f"{', '.join(missed)} never rang"
     if call.scenario_name == "unanswered" and len(call.callees) > 1:
         ringing_s = call.callees[-1].started_at - call.callees[0].started_at
         if not RING_TIMEOUT_S - _MAX_FAILOVER_DELAY_S <= ringing_s <= RING_TIMEOUT_S + _MAX_FAILOVER_DELAY_S / 2:

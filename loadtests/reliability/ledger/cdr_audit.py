@@ -3,6 +3,7 @@
 | The parties' messages | The CDR |
 |---|---|
 | A callee got the INVITE | Exists, and names the payer |
+| A user's mobile answered | Names that user as the payer, and otherwise never does |
 | The caller got a 2xx, or a callee got the ACK for one | Is answered, and names that callee's gateway |
 | No callee sent a 2xx | Is not answered, and has the caller's status unless it is marked as inferred |
 | Both parties were in the call | Lasts at least that long, unless it says that no node saw the end |
@@ -18,8 +19,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
-from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Leg
-from loadtests.reliability.ledger.traffic import CARRIERS, Call
+from loadtests.reliability.ledger.agent import TIMEOUT_PSEUDO_STATUS, Leg
+from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import Kind, Violation
 
 Cdr = Mapping[str, Any]
@@ -56,12 +57,7 @@ def _select_late_answers(call: Call, cdrs: Sequence[Cdr]) -> list[Cdr]:
 
 
 def _find_errors(call: Call, cdr: Cdr, has_failed: bool) -> Iterator[str]:
-    is_answered = cdr["code"] == 200 and bool(call.answered_legs)
-    payer = call.find_payer(_find_billed_callee(call, cdr).agent.role if is_answered else "")
-    # An unanswered call may have ended while it was forwarded.
-    is_open = not is_answered and cdr["billed_to"] == f"{call.find_payer(CARRIERS[0])}@{DOMAIN}"
-    if payer and call.callees and cdr["billed_to"] != f"{payer}@{DOMAIN}" and not is_open:
-        yield f"the payer is {payer}"
+    yield from _find_payer_errors(call, cdr)
     if cdr["code"] != 200:
         yield from _find_errors_of_failure(call, cdr)
     elif not call.answered_legs:
@@ -74,6 +70,16 @@ def _find_errors(call: Call, cdr: Cdr, has_failed: bool) -> Iterator[str]:
         shortest_s, longest_s = _bound_duration_s(call, callee, cdr, has_failed)
         if not shortest_s - _DURATION_TOLERANCE_S <= cdr["duration"] <= longest_s + _DURATION_TOLERANCE_S:
             yield f"the call lasted {shortest_s:.1f} to {longest_s:.1f} s"
+
+
+def _find_payer_errors(call: Call, cdr: Cdr) -> Iterator[str]:
+    callee = _find_billed_callee(call, cdr) if cdr["code"] == 200 and call.answered_legs else None
+    payer, billed = call.find_payer(callee), cdr["billed_to"]
+    # An unanswered call may have ended while it was forwarded. A mobile that rings too pays only by answering.
+    if not call.callees or (callee is None and not call.mobiles and billed in call.forwarding_users):
+        return
+    if billed != payer if payer else billed in call.forwarding_users:
+        yield f"the payer is {payer or 'no user'}"
 
 
 def _find_errors_of_failure(call: Call, cdr: Cdr) -> Iterator[str]:
@@ -99,7 +105,7 @@ def _find_routing_errors(call: Call, callee: Leg, cdr: Cdr) -> Iterator[str]:
     role = callee.agent.role
     if _last_gateway(cdr) != ("" if role == "phone" else role):
         yield f"{role} answered"
-    elif role != "phone" and cdr["number"] != (number := call.dialled_number if role == "box" else call.carrier_number):
+    elif role != "phone" and cdr["number"] != (number := call.find_number(callee)):
         yield f"the number is {number}"
 
 

@@ -18,6 +18,7 @@ from loadtests.nodes.tutorial import (
     tutorial_policy,
 )
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.tenant import MAIN_NUMBER, TENANT_DOMAIN, TENANT_SETTINGS, list_tenant_users
 from loadtests.reliability.ledger.traffic import (
     FORWARDING_PREFIXES,
     GATEWAY_IP_BY_ROLE,
@@ -28,6 +29,7 @@ from loadtests.reliability.ledger.traffic import (
     settings_of_user,
 )
 from loadtests.reliability.ledger.trunks import SUSPENDED_USER, convert_to_trunks
+from proxy.storage import schema
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import build_password_update, write_users
 
@@ -97,14 +99,24 @@ def add_tcp(config: str, carrier_transport: str) -> str:
 
 
 def add_users(database_url: str, count: int, has_service: bool = False) -> None:
-    """Add subscribers for the first `count` phone numbers. With `has_service`, some forward and some are trunks."""
+    """Add subscribers for the first `count` phone numbers.
+
+    With `has_service`, some forward, some are trunks, and there is a second tenant.
+    """
     prefixes = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES * has_service)
     names = [f"{prefix}{serial:05}" for prefix in prefixes for serial in range(1, count + 1)]
     names += [SUSPENDED_USER] * has_service
-    users = [build_password_update(name, DOMAIN, DOMAIN, PASSWORD, False) for name in names]
-    run_in_db_transaction(database_url, lambda db: [user.value for user in write_users(db, users, False)])
-    if rows := [{"name": name, "settings": json.dumps(each)} for name in names if (each := settings_of_user(name))]:
-        update = sqlalchemy.text("UPDATE subscriber SET settings = :settings WHERE username = :name")
-        run_in_db_transaction(database_url, lambda db: db.execute(update, rows).rowcount)
+    _add_domain(database_url, DOMAIN, {name: settings_of_user(name) for name in names})
     if has_service:
         run_in_db_transaction(database_url, lambda db: convert_to_trunks(db, names))
+        _add_domain(database_url, TENANT_DOMAIN, list_tenant_users(count))
+        tenant = {"domain": TENANT_DOMAIN, "number": MAIN_NUMBER, "settings": json.dumps(TENANT_SETTINGS)}
+        run_in_db_transaction(database_url, lambda db: db.execute(schema.tenants_table.insert(), tenant).rowcount)
+
+
+def _add_domain(database_url: str, domain: str, settings_by_name: dict[str, dict[str, object]]) -> None:
+    users = [build_password_update(name, domain, domain, PASSWORD, False) for name in settings_by_name]
+    run_in_db_transaction(database_url, lambda db: [user.value for user in write_users(db, users, False)])
+    if rows := [{"name": name, "settings": json.dumps(each)} for name, each in settings_by_name.items() if each]:
+        update = sqlalchemy.text("UPDATE subscriber SET settings = :settings WHERE username = :name")
+        run_in_db_transaction(database_url, lambda db: db.execute(update, rows).rowcount)

@@ -18,6 +18,15 @@ from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Leg, UserAgent
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.scheduler import Scheduler
+from loadtests.reliability.ledger.tenant import (
+    HUNT_GROUP_PREFIX,
+    MAIN_NUMBER,
+    RING_GROUP_PREFIX,
+    TENANT_DOMAIN,
+    USER_PREFIX,
+    list_mobiles,
+    name_extension,
+)
 
 VIRTUAL_IP: Final = "192.0.2.100"
 PHONES_IP: Final = "198.51.100.1"
@@ -80,7 +89,21 @@ FORWARDING_SCENARIOS: Final = {
     "forward fails": CallScenario(1, _ALWAYS, 486, ("box",)),
     "forward barred": CallScenario(1, _BARRED, 200, ("box",)),
 }
-ALL_SCENARIOS: Final = CALL_SCENARIOS | FORWARDING_SCENARIOS
+# Phones and mobiles ring. Only the last member of a group answers, so a hunt group has to pass the first.
+BUSINESS_SCENARIOS: Final = {
+    "mobile answers": CallScenario(2, USER_PREFIX, 200, CARRIERS),
+    "mobile after overflow": CallScenario(1, USER_PREFIX, 200, ("south",)),  # north responds 503
+    "phone beats mobile": CallScenario(2, USER_PREFIX, 200, ("phone",)),
+    "mobile unanswered": CallScenario(1, USER_PREFIX, _NO_FINAL_RESPONSE, ("box",)),
+    "group cancelled": CallScenario(1, RING_GROUP_PREFIX, _NO_FINAL_RESPONSE, ()),
+    "group phone": CallScenario(2, RING_GROUP_PREFIX, 200, ("phone",), is_from_carrier=True),
+    "group mobile": CallScenario(2, RING_GROUP_PREFIX, 200, ("south",), is_from_carrier=True),
+    "hunt phone": CallScenario(1, HUNT_GROUP_PREFIX, 200, ("phone",)),
+    "hunt mobile": CallScenario(1, HUNT_GROUP_PREFIX, 200, ("south",), is_from_carrier=True),
+    "from extension": CallScenario(1, LANDLINE_PREFIX, 200, CARRIERS),
+}
+SERVICE_SCENARIOS: Final = FORWARDING_SCENARIOS | BUSINESS_SCENARIOS  # the basic provider policy cannot route them
+ALL_SCENARIOS: Final = CALL_SCENARIOS | SERVICE_SCENARIOS
 ALL_SCENARIOS["suspended"] = CallScenario(0, LANDLINE_PREFIX, 403, ())  # the caller is; see trunks.py
 
 
@@ -103,7 +126,7 @@ class Call:
     ring_s: float
     talk_s: float
     began_at: float
-    billed_user: str = ""  # the user to whom it must be billed; empty for a carrier's call
+    billed_user: str = ""  # the AoR to which it is billed unless it is forwarded; empty for a carrier's call
     habit: Habit = Habit.NONE  # of the caller
     caller: Leg | None = None  # None until it is dialled, and for a transfer's new call
     callees: list[Leg] = field(default_factory=list)
@@ -120,10 +143,34 @@ class Call:
         """The number that a carrier must get: the target of the callee's forwarding, or else the dialled one."""
         return str(next(iter(settings_of_user(self.dialled_number).values()), self.dialled_number))
 
-    def find_payer(self, answering_role: str) -> str:
-        """Return the user who must pay if a party with this role has answered; empty if no user must."""
-        is_forwarded = self.scenario_name in FORWARDING_SCENARIOS and answering_role in CARRIERS
-        return self.dialled_number if is_forwarded else self.billed_user
+    @property
+    def mobiles(self) -> dict[str, str]:
+        """The numbers that ring beside the called phones, by their users' names."""
+        return list_mobiles(self.dialled_number)
+
+    @property
+    def forwarding_users(self) -> list[str]:
+        """The AoRs of the users who may forward the call to a carrier."""
+        if self.scenario_name in FORWARDING_SCENARIOS:
+            return [f"{self.dialled_number}@{DOMAIN}"]
+        return [f"{user}@{TENANT_DOMAIN}" for user in self.mobiles]
+
+    def find_user_of(self, callee: Leg) -> str:
+        """Return the name of the user whose phone or mobile a leg is; empty for any other leg."""
+        owners = (user for user, mobile in self.mobiles.items() if mobile == callee.called_number)
+        return callee.agent.user if callee.agent.role == "phone" else next(owners, "")
+
+    def find_payer(self, callee: Leg | None) -> str:
+        """Return the AoR that must pay if `callee` has answered, or with None if none has; empty if no user must."""
+        if callee is None or callee.agent.role not in CARRIERS or not self.forwarding_users:
+            return self.billed_user
+        return f"{self.find_user_of(callee)}@{TENANT_DOMAIN}" if self.mobiles else self.forwarding_users[0]
+
+    def find_number(self, callee: Leg) -> str:
+        """Return the number that the CDR must have if a gateway's leg has answered."""
+        if callee.agent.role == "box":
+            return self.dialled_number
+        return self.mobiles.get(self.find_user_of(callee), self.carrier_number)
 
     @property
     def legs(self) -> list[Leg]:
@@ -193,23 +240,33 @@ class SimulatedTraffic:
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
             call.transfer_target_call = self.plan_call(target, hides_topology=False)
-            (call.transfer_target_call.call_before_transfer, call.transfer_target_call.billed_user) = (
-                call,
-                call.dialled_number,
-            )
-        if ALL_SCENARIOS[kind].is_from_carrier:
-            # A user agent cannot be the caller and the callee of one call.
-            caller = self.gateways["north" if kind in FORWARDING_SCENARIOS else self._random.choice(CARRIERS)]
-        else:
-            caller = self._add_phone(call, self._new_phone_number(SUBSCRIBER_PREFIX))
-            call.billed_user = caller.user
+            call.transfer_target_call.call_before_transfer = call
+            call.transfer_target_call.billed_user = f"{call.dialled_number}@{DOMAIN}"
+        caller = self._add_caller(call)
         phones = [
             self._add_phone(call, item.dialled_number)
             for item in (call, call.transfer_target_call)
             if item is not None and item.dialled_number.startswith(SUBSCRIBER_PREFIX)
         ]
+        phones += [self._add_tenant_phone(call, user) for user in call.mobiles]
         self._register_then_dial(call, caller, phones)
         return call
+
+    def _add_caller(self, call: Call) -> UserAgent:
+        if ALL_SCENARIOS[call.scenario_name].is_from_carrier:
+            # A user agent cannot be the caller and the callee of one call.
+            return self.gateways["north" if call.forwarding_users else self._random.choice(CARRIERS)]
+        if call.scenario_name == "from extension":
+            caller = self._add_tenant_phone(call, name_extension(1, call.dialled_number))
+        else:
+            caller = self._add_phone(call, self._new_phone_number(SUBSCRIBER_PREFIX))
+        call.billed_user = f"{caller.user}@{caller.domain}"
+        return caller
+
+    def _add_tenant_phone(self, call: Call, user: str) -> UserAgent:
+        phone = self._add_phone(call, user)
+        phone.domain = TENANT_DOMAIN
+        return phone
 
     def _new_phone_number(self, prefix: str) -> str:
         self._last_phone_number_suffix += 1
@@ -248,7 +305,7 @@ class SimulatedTraffic:
     # -- The caller --------------------------------------------------------------------------------
 
     def _dial(self, call: Call, caller: UserAgent) -> None:
-        host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
+        host = caller.domain if caller.role == "phone" else VIRTUAL_IP
         headers = f"{HIDE_TOPOLOGY_HEADER}: yes\r\n" * call.hides_topology
         call.caller = caller.dial(call.dialled_number, host, headers, call.habit)
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
@@ -351,9 +408,13 @@ class SimulatedTraffic:
             status = scenario.forwarding_phone_status
         elif agent.role != "phone" and call.scenario_name in FORWARDING_SCENARIOS:
             call.problems += _find_faults_of_forward(call, agent.role, invite)
+        elif agent.role != "phone" and call.scenario_name in BUSINESS_SCENARIOS:
+            call.problems += _find_faults_of_business_call(call, leg, invite)
+        if call.mobiles and not _is_chosen_to_answer(call, leg):
+            status = _NO_FINAL_RESPONSE
         if agent.role == "box":
             call_later(0.2, agent.send_final_response, leg, 200)
-        elif agent.role == "north" and call.scenario_name == "overflow":
+        elif agent.role == "north" and "overflow" in call.scenario_name:
             call_later(call.ring_s / 4, agent.send_final_response, leg, 503)
         else:
             call_later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.send_180_ringing, leg)
@@ -372,3 +433,23 @@ def _find_faults_of_forward(call: Call, role: str, invite: ReceivedSipMessage) -
         yield f"{role} got the Diversion {invite.get('diversion')}"
     if role != "box" and call.scenario_name == "forward barred":
         yield f"{role} got a barred call"
+
+
+def _is_chosen_to_answer(call: Call, callee: Leg) -> bool:
+    roles = ALL_SCENARIOS[call.scenario_name].roles_allowed_to_answer
+    return callee.agent.role in roles and call.find_user_of(callee) == [*call.mobiles][-1]
+
+
+def _find_faults_of_business_call(call: Call, callee: Leg, invite: ReceivedSipMessage) -> Iterator[str]:
+    """Yield what is wrong with the INVITE that a call of the tenant sends to a carrier or to voicemail."""
+    assert call.caller is not None
+    role, caller = callee.agent.role, call.caller.agent
+    if callee.called_number != call.find_number(callee) or (
+        call.mobiles and role != "box" and not call.find_user_of(callee)
+    ):
+        yield f"{role} got a call to {invite.uri}"
+    if f"sip:{caller.user if call.mobiles else MAIN_NUMBER}@" not in invite.get("from"):
+        yield f"{role} got the caller ID {invite.get('from')}"
+    diverter = call.dialled_number if role == "box" or call.dialled_number in call.mobiles else MAIN_NUMBER
+    if call.mobiles and not invite.get("diversion").startswith(f"<sip:{diverter}@{TENANT_DOMAIN}>"):
+        yield f"{role} got the Diversion {invite.get('diversion')}"

@@ -28,6 +28,8 @@ _CALLS_PER_SUSPENDED_CALL: Final = 20
 def find_pbx_address(user: str) -> Address | None:
     """Return the address of a user's PBX; None for a user with a phone."""
     prefixes, (index, remainder) = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES), divmod(int(user[-5:]), 3)
+    if user[:-5] not in prefixes:
+        return None
     host = ip_network(PBX_NETWORK)[index * len(prefixes) + prefixes.index(user[:-5])]
     return None if remainder else (str(host), _PBX_PORT)
 

@@ -20,7 +20,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtests.reliability.ledger.habits import Habit, parse_habits
-from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, CALL_SCENARIOS, FORWARDING_SCENARIOS
+from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, BUSINESS_SCENARIOS, CALL_SCENARIOS, FORWARDING_SCENARIOS
 from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.corruptions import find_unnoticed_corruptions
 from tests.simulation.nodes.faults import FAULTS
@@ -31,11 +31,17 @@ from tests.support.cluster.simulated_machine import Machine
 from tests.support.known_failures import is_known_failure
 
 TMPFS_DIR = Path("/dev/shm")  # creating and deleting the shared files on a disk takes longer
+KINDS_BY_GROUP = {
+    "all": ALL_SCENARIOS,
+    "forwards": FORWARDING_SCENARIOS,
+    "business": BUSINESS_SCENARIOS,
+    "residential": CALL_SCENARIOS | FORWARDING_SCENARIOS,
+}
 
 
 def parse_names(text: str) -> tuple[str, ...]:
     """Return the names in a comma-separated list, or those of a group of faults or of kinds of calls."""
-    groups = {"links": LINK_FAULTS, "relays": RELAY_FAULTS, "all": ALL_SCENARIOS, "forwards": FORWARDING_SCENARIOS}
+    groups = {"links": LINK_FAULTS, "relays": RELAY_FAULTS} | KINDS_BY_GROUP
     return tuple(groups.get(text) or filter(None, text.split(",")))
 
 
@@ -48,7 +54,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS]))
     parser.add_argument(
-        "--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join([*ALL_SCENARIOS, "all", "forwards"])
+        "--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join([*ALL_SCENARIOS, *KINDS_BY_GROUP])
     )
     parser.add_argument("--habits", type=parse_habits, default=(), help="with links or relays: " + ", ".join(Habit))
     parser.add_argument("--layout", choices=("vip", "anycast"))

@@ -41,6 +41,9 @@ def _list_corruptions(call: Call, cdr: Cdr) -> Iterator[tuple[str, list[Cdr]]]:
     yield "longer", [{**cdr, "duration": cdr["duration"] + error_s}]
     if call.billed_user:
         yield "billed to another user", [{**cdr, "billed_to": "nobody@example.com"}]
+    if call.mobiles:
+        for payer in sorted({call.billed_user or "203.0.113.1", *call.forwarding_users} - {cdr["billed_to"]}):
+            yield f"billed to {payer}", [{**cdr, "billed_to": payer}]
     if not call.answered_legs:
         yield "answered", [{**cdr, "code": 200}]
     elif call.caller is not None and call.caller.invite_final_status == 200:

@@ -17,9 +17,8 @@ from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.traffic import (
     CALL_SCENARIOS,
-    CARRIERS,
-    FORWARDING_SCENARIOS,
     GATEWAY_IP_BY_ROLE,
+    SERVICE_SCENARIOS,
     Call,
 )
 from loadtests.reliability.ledger.violations import (
@@ -89,7 +88,7 @@ class Scenario:
 
         Other scenarios run the basic one, so that a recorded seed keeps its course when the tutorial changes.
         """
-        return not FORWARDING_SCENARIOS.keys().isdisjoint(self.kinds)
+        return not SERVICE_SCENARIOS.keys().isdisjoint(self.kinds)
 
     def shortened(self) -> Scenario:
         """Return a cheaper scenario: one brief fault, and no calls that wait for a timeout."""
@@ -285,7 +284,7 @@ class Simulation:
                 yield Violation(f"rule broken: for {agent.user}, {' '.join(text.splitlines()[:2])}")
 
     def _audit_nodes(self) -> Iterator[Violation]:
-        payers = {f"{call.find_payer(CARRIERS[0])}@example.com".encode() for call in self.calls.values()}
+        payers = {user.encode() for call in self.calls.values() for user in (call.billed_user, *call.forwarding_users)}
         keys = [b"caller\0" + payer for payer in sorted(payers)]
         keys += [GATEWAY_CALLS_PROFILE + b"\0" + name.encode() for name in GATEWAY_IP_BY_ROLE]
         for node in self.network.nodes:

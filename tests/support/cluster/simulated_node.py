@@ -426,9 +426,9 @@ class SimulatedNode:
         for *_, message in context.tables.storage_query_inbox.pop_batch(100):
             query, rows = queries.decode_storage_query(message), []
             if query.kind == queries.QueryKind.SUBSCRIBER:
-                user = query.fields[0] or b""
-                ha1 = md5(b"%b:%b:%b" % (user, DOMAIN.encode(), PASSWORD.encode())).hexdigest()
-                rows = [[user, DOMAIN.encode(), b"", ha1.encode(), b"", b"", None]]
+                user, domain = query.fields[0] or b"", query.fields[1] or DOMAIN.encode()
+                ha1 = md5(b"%b:%b:%b" % (user, domain, PASSWORD.encode())).hexdigest()
+                rows = [[user, domain, b"", ha1.encode(), b"", b"", None]]
             elif query.kind == queries.QueryKind.READ_STORED_HA1_ALGORITHMS:
                 rows = [[b"0", b"0"]]  # only MD5
             part = queries.encode_query_result_chunk(queries.QueryResultPart(query.query_id, 0, False, rows))

@@ -33,6 +33,6 @@ def test_second_cdr_needs_an_answer_of_its_own(answered_by, ended_at, cdrs, is_a
     agents = [traffic.gateways[name] for name in answered_by]
     call.callees = [Leg(agent, "", "", "", "", 0, invite_final_status=200, ended_at=ended_at) for agent in agents]
     common = {"callee": f"sip:{call.dialled_number}@example.com", "code": 200, "callee_tag": ""}
-    common |= {"number": call.dialled_number, "billed_to": f"{call.billed_user}@example.com"}
+    common |= {"number": call.dialled_number, "billed_to": call.billed_user}
     verdict = audit.audit_traffic(traffic, [common | cdr | {"did": number} for number, cdr in enumerate(cdrs)])
     assert any(violation.kind is Kind.CDR_CONFLICT for violation in verdict.violations) != is_accepted

@@ -119,7 +119,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
     def _waits_for_forwards(self) -> bool:
         """Return True while the policy runs again for a parallel forward, and has not restored its branches."""
         group = None if self.request.fork is None else self.request.fork.group
-        return group is not None and any(each.request.stored_invite_replay is not None for each in group.forwards)
+        return group is not None and group.is_restoring()
 
     # -- the core's `InviteCrashRecovery` interface -----------------------------------------------
 
