@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True)
@@ -11,3 +13,6 @@ class DefaultChecks:
 
     recorder_sets: frozenset[str] = frozenset()
     """The gateway sets that the policy uses only as recorders."""
+
+    take_over_failed_call: Callable[[Any], bool] | None = None
+    """Gets the request of a failed call whose handler has ended. Returns True if it has continued the call."""

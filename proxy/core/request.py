@@ -21,6 +21,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.branch_states import CALLING
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.default_target import find_default_target
 from proxy.core.failed_attempts import stage_failed_attempts
 from proxy.core.fork import Fork
@@ -653,6 +654,9 @@ class ServerRequest(PolicyRunner):
         """Forward the fork's best failure upstream, and record it in the CDR or history."""
         if self.parallel_forward is not None:
             self.parallel_forward.on_handler_ended()
+            return
+        checks = self.worker.features.get(DefaultChecks) if self.forwarding.is_invite and not self.in_dialog else None
+        if checks is not None and checks.take_over_failed_call is not None and checks.take_over_failed_call(self):
             return
         if not self.in_dialog and self.forwarding.dialog is None:
             history.add_failed_call_event(self)

@@ -113,6 +113,19 @@ def test_phones_302_is_billed_to_its_user_and_screened(site, caller, shown):
     assert (list_callers(site.carrier), site.billed(LANDLINE)) == ({shown}, ["100@example.com"])
 
 
+@pytest.mark.parametrize("is_awaited", [True, False])
+@pytest.mark.parametrize(("role", "status"), [("carrier", 200), ("pbx", 302)])
+def test_only_a_pbx_gets_a_302_that_the_policy_leaves_alone(tmp_path, is_awaited, role, status):
+    ending = "" if is_awaited else "request.relay(request.lookup())\n        return\n        "
+    policy = README.replace("result = await", ending + "result = await")
+    site = MinimalSite(
+        tmp_path / "site", policy, f'gateways.own = {{ role = "{role}", members.one.uri = "sip:192.0.2.70" }}'
+    )
+    site.bob.status, site.bob.response_contact = 302, f"sip:{LANDLINE}@example.com"
+    assert Party(site, "192.0.2.70").dial(BOB).status == status
+    assert site.billed(LANDLINE) == [f"{BOB}@example.com"] * (status == 200)
+
+
 @pytest.mark.parametrize("contact", ["+4930555500", "asterisk"])
 def test_pbx_of_a_second_tenant_names_no_domain(site, contact):
     site.kit.users.passwords["+4930555500@example.net"] = PASSWORD

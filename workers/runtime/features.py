@@ -17,6 +17,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.default_checks import DefaultChecks
 from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
+from proxy.features.access.unhandled_redirect import follow_unhandled_redirect
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
@@ -88,7 +89,8 @@ def install_policy(worker: WorkerContext, core: ProxyCore, script: RoutingScript
     worker.policy_reply_handler = script.on_reply
     worker.features[BranchHook] = None if script.on_branch is None else BranchHook(script.on_branch)
     worker.features[TopologyHiding].policy_uses_topology_hiding = script.uses_topology_hiding
-    worker.features[DefaultChecks] = DefaultChecks(script.recorder_sets) if script.has_default_checks else None
+    checks = DefaultChecks(script.recorder_sets, follow_unhandled_redirect)
+    worker.features[DefaultChecks] = checks if script.has_default_checks else None
     may_hide = script.uses_topology_hiding or script.has_default_checks  # which hide a withheld caller's topology
     worker.features[DialogReferenceTranslator] = DialogReferenceTranslator() if may_hide else None
     if (calls := worker.features.get(CallTracker)) is not None:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.gateways.failover import GatewayResult
 
+DEFAULT_MAX_FORWARDS_IN_A_ROW: Final = 5  # as in the policy API
 DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
 _VISUAL_SEPARATOR_PATTERN: Final = re.compile(rb"[-.() /]")  # RFC 3966 §3, and those that people type
 
@@ -86,8 +87,15 @@ async def follow_redirect(
     """
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
-    phone = _find_redirector_and_suppress_3xx(request.fork, request.branch_count_before_last_relay)
-    called_uri, response, visited = request.uri, outcome.response, _note_called_aor(request)
+    return await forward_to_contact(request, outcome.response, request.branch_count_before_last_relay, max_redirects)
+
+
+async def forward_to_contact(
+    request: ProxyRequest, response: Message, first_branch: int, max_redirects: int
+) -> RelayFuture | GatewayResult:
+    """Forward a call as a 3xx asks, which is the best response of the branches from index `first_branch` on."""
+    phone = _find_redirector_and_suppress_3xx(request.fork, first_branch)
+    called_uri, visited = request.uri, _note_called_aor(request)
     best_uri = b""
     if phone is not None and len(visited) <= max_redirects:
         best_uri = _next_redirect_uri(response, phone, called_uri, request.worker.registrar.rules.domains, visited)
