@@ -5,6 +5,7 @@ from proxy.core.privacy cimport asks_for_identity_privacy, is_anonymous_uri
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.withheld cimport is_withheld
 from proxy.features.caller_id.claims cimport remove_received_claims
+from proxy.features.caller_id.display_names cimport find_display_name
 from proxy.features.gateways.gateway_sets cimport find_source_gateway
 from proxy.sip.headers cimport NameAddr, parse_name_addr, quote_string
 from proxy.sip.message cimport Message
