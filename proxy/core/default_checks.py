@@ -14,5 +14,5 @@ class DefaultChecks:
     recorder_sets: frozenset[str] = frozenset()
     """The gateway sets that the policy uses only as recorders."""
 
-    take_over_failed_call: Callable[[Any], bool] | None = None
+    continue_failed_call: Callable[[Any], bool] | None = None
     """Gets the request of a failed call whose handler has ended. Returns True if it has continued the call."""

@@ -585,6 +585,8 @@ class ServerRequest(PolicyRunner):
         without a final response.
         """
         if self.stored_invite_replay is not None:
+            if self._continue_failed_call():  # as the previous worker did, so that its further branches are restored
+                return
             self.stored_invite_replay.restore_remaining_branches()
         fork = self.fork
         self.outcome = None
@@ -655,8 +657,7 @@ class ServerRequest(PolicyRunner):
         if self.parallel_forward is not None:
             self.parallel_forward.on_handler_ended()
             return
-        checks = self.worker.features.get(DefaultChecks) if self.forwarding.is_invite and not self.in_dialog else None
-        if checks is not None and checks.take_over_failed_call is not None and checks.take_over_failed_call(self):
+        if self._continue_failed_call():
             return
         if not self.in_dialog and self.forwarding.dialog is None:
             history.add_failed_call_event(self)
@@ -665,6 +666,11 @@ class ServerRequest(PolicyRunner):
             fork.dialog_observer = self.worker.features.dialog_observer
         self._end_policy_wait()
         fork.forward_best_response(self.worker.now)
+
+    def _continue_failed_call(self) -> bool:
+        """Return True if the server itself has continued a failed call whose handler has ended."""
+        checks = self.worker.features.get(DefaultChecks) if self.forwarding.is_invite and not self.in_dialog else None
+        return checks is not None and checks.continue_failed_call is not None and checks.continue_failed_call(self)
 
     def discard_failed_fork(self) -> None:
         """Forget a fork whose branches have all failed, without responding. The next relay starts a new one."""

@@ -18,7 +18,9 @@ from proxy.sip.message import Message
 def follow_unhandled_redirect(request: ProxyRequest) -> bool:
     """Start to forward a failed call, and return True, if its best response is a registered phone's 3xx."""
     fork, forwarding = request.fork, request.forwarding
-    if fork is None or not fork.branches or request.cancelled or Authentication not in request.worker.features:
+    if fork is None or fork.open_branch_count or not fork.branches or request.final_status or request.cancelled:
+        return False
+    if request.parallel_forward is not None or Authentication not in request.worker.features:
         return False
     best = fork.best_failed_branch()
     if not 300 <= best.status < 400 or best.response is None or not best.target.aor:

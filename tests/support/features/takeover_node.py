@@ -57,7 +57,7 @@ class Node(PolicyKit):
             directory / "routing.py",
             domains=["example.com"],
             listeners=["192.0.2.100:5060"],
-            users={"alice": "secret"},
+            users={"alice": "secret", "bob": "secret"},
             profiles=["caller"],
             gateways={**TRUNK, "voicemail": voicemail},
         )

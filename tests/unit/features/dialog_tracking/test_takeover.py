@@ -16,7 +16,7 @@ from proxy.features.dialog_tracking.failover.setup_state import (
 from proxy.features.dialog_tracking.failover.takeover import MAX_TAKEOVERS_PER_CALL
 from proxy.sip.digest_algorithms import SHA_512_256_SESS
 from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
-from tests.support.features.takeover_node import BOB, NORTH, SOUTH, VOICEMAIL, Node, summary
+from tests.support.features.takeover_node import BOB, NORTH, POLICY, SOUTH, VOICEMAIL, Node, summary
 
 # -- Store before sending -------------------------------------------------------------------------
 
@@ -172,6 +172,21 @@ def test_phone_that_has_declined_does_not_ring_again(node: Node) -> None:
 def test_forwarded_call_continues_at_its_new_destination(node: Node) -> None:
     contact = {"Contact": "<sip:+4940@example.com>"}
     (invite,) = requests(node.answer(node.dial("bob"), 302, headers=contact))
+    assert [request.data for request in requests(node.crash())] == [invite.data]
+    assert summary(requests(node.answer(invite, 503))) == [f"INVITE {SOUTH}"]
+
+
+@pytest.mark.parametrize("wait", ["await ", ""])
+def test_redirect_that_the_server_has_followed_continues_at_its_new_destination(tmp_path, wait) -> None:
+    node = Node(
+        tmp_path,
+        POLICY.replace(
+            "await request.relay(request.lookup(), timeout=20)\n", f"{wait}request.relay(request.lookup())\n"
+        ),
+        has_default_checks=True,
+    )
+    contact = {"Contact": "<sip:+4940@example.com>"}
+    (invite,) = requests(node.answer(node.dial("bob", Direct="yes", Auth="yes"), 302, headers=contact))
     assert [request.data for request in requests(node.crash())] == [invite.data]
     assert summary(requests(node.answer(invite, 503))) == [f"INVITE {SOUTH}"]
 
