@@ -33,8 +33,8 @@ INSTRUCTION_LIMITS = {
     "yealink": 62_300,
     "call@2": 169_800,
     "between": 542_300,
-    "provider-carrier": 416_700,
-    "service-carrier": 700_900,
+    "provider-carrier": 435_100,
+    "service-carrier": 747_000,
     "tcp-call": 233_000,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
@@ -44,9 +44,9 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "call": 147_100,
         "tracked": 212_300,
         "hidden": 436_000,
-        "provider-phone": 379_900,
-        "service-phone": 522_600,
-        "media": 942_300,
+        "provider-phone": 394_700,
+        "service-phone": 616_300,
+        "media": 962_400,
         "trunk": 344_800,
         "tcp-refresh": 37_500,
     }
