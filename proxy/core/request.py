@@ -21,6 +21,7 @@ from proxy.core.async_operations import AsyncOperation
 from proxy.core.branch import CHALLENGE_STATUSES, replace_response_with_503
 from proxy.core.branch_states import CALLING
 from proxy.core.context import WorkerContext
+from proxy.core.default_checks import DefaultChecks
 from proxy.core.default_target import find_default_target
 from proxy.core.failed_attempts import stage_failed_attempts
 from proxy.core.fork import Fork
@@ -584,6 +585,8 @@ class ServerRequest(PolicyRunner):
         without a final response.
         """
         if self.stored_invite_replay is not None:
+            if self._continue_failed_call():  # as the previous worker did, so that its further branches are restored
+                return
             self.stored_invite_replay.restore_remaining_branches()
         fork = self.fork
         self.outcome = None
@@ -654,6 +657,8 @@ class ServerRequest(PolicyRunner):
         if self.parallel_forward is not None:
             self.parallel_forward.on_handler_ended()
             return
+        if self._continue_failed_call():
+            return
         if not self.in_dialog and self.forwarding.dialog is None:
             history.add_failed_call_event(self)
         elif not self.in_dialog:
@@ -661,6 +666,11 @@ class ServerRequest(PolicyRunner):
             fork.dialog_observer = self.worker.features.dialog_observer
         self._end_policy_wait()
         fork.forward_best_response(self.worker.now)
+
+    def _continue_failed_call(self) -> bool:
+        """Return True if the server itself has continued a failed call whose handler has ended."""
+        checks = self.worker.features.get(DefaultChecks) if self.forwarding.is_invite and not self.in_dialog else None
+        return checks is not None and checks.continue_failed_call is not None and checks.continue_failed_call(self)
 
     def discard_failed_fork(self) -> None:
         """Forget a fork whose branches have all failed, without responding. The next relay starts a new one."""
