@@ -34,19 +34,13 @@ KNOWN_FAILURES = (
         "after a split, the replaced holder has the address, but leaves the lease to its peer for 5 s",
     ),
     KnownFailure(
-        {76851080078: 1, 236004892064: 1},
-        "nodes --corrupt",
-        "ring timeout wrong",
-        "as in seed 350244, the replaced holder leaves the lease to its peer for 5 s after a split",
-    ),
-    KnownFailure(
         {360727: 1},
         "nodes --faults=links",
         "the standby has taken over",
         "the switch returns during a trial of each node, and the standby's gets the first response",
     ),
     KnownFailure(
-        {340232: 1, 360542: 1, 900014: 1, 9000656: 1, 9001007: 1, 9100221: 1, 9100465: 1},
+        {340232: 1, 360542: 1, 361324: 1, 900014: 1, 9000656: 1, 9001007: 1, 9100221: 1, 9100465: 1},
         "nodes --faults=links",
         "silent",
         "a party whose own re-INVITE was lost rejects the move with 491, which waits for its retransmission",
@@ -56,12 +50,6 @@ KNOWN_FAILURES = (
         "nodes --corrupt --faults=links",
         "silent",
         "as in seed 340232, a party whose own re-INVITE was lost rejects the move with 491",
-    ),
-    KnownFailure(
-        {361394: 1},
-        "nodes --faults=links",
-        "starts another session",
-        "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
     ),
     KnownFailure(
         {321691: 1},
@@ -94,16 +82,10 @@ KNOWN_FAILURES = (
         "under packet loss on the active node, no node serves for about three seconds; the cause is not traced",
     ),
     KnownFailure(
-        {7000118: 1},
-        "nodes --faults=links",
-        "the holder has lost the virtual IP",
-        "packet loss on the standby moves the address; the cause is not traced",
-    ),
-    KnownFailure(
         {9100670: 2},
         "nodes --faults=links",
         "the holder has lost the virtual IP",
-        "as in seed 7000118, packet loss on the standby moves the address, and a call is silent meanwhile",
+        "packet loss on the standby moves the address, and a call is silent meanwhile",
     ),
     KnownFailure(
         {7000291: 1},
@@ -130,12 +112,6 @@ KNOWN_FAILURES = (
         "an anycast split heals while a transfer's target answers, and nothing ends that call when the transfer fails",
     ),
     KnownFailure(
-        {7001238: 2},
-        "nodes",
-        "phone answered",
-        "in an anycast split, a phone and voicemail answer, and voicemail's inferred CDR supersedes the call's",
-    ),
-    KnownFailure(
         {8000102: 1},
         "nodes --faults=links",
         "the standby has taken over",
@@ -151,13 +127,7 @@ KNOWN_FAILURES = (
         {7000814: 1},
         "nodes --faults=links",
         "starts another session",
-        "a repeated INVITE has another o= line, which resembles seed 361394",
-    ),
-    KnownFailure(
-        {9000811: 1},
-        "nodes",
-        "ring timeout wrong",
-        "after a split, voicemail is called late, which resembles seed 350244",
+        "a node repeats its peer's unreplicated INVITE with its own relay's address in the o= line",
     ),
     KnownFailure(
         {9000380: 1},

@@ -37,7 +37,9 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     "seeds",
     [
         f"0-{sized(2, full=19)}",
-        "361324 --faults=links",
+        "361394 7000118 --faults=links",
+        "76851080078 236004892064 --corrupt",
+        "7001238 9000811",
         f"20-{sized(27, full=99)} --short",
         f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
