@@ -72,6 +72,7 @@ _PING_481_DELAY_S = 0.75  # enough for one retransmission of a BYE
 _REFRESH_RECHECK_S = 5  # a refresh is due again until it has a result, because its worker may crash
 # These come from a proxy or load balancer in front of the party, or from this server if it cannot send the ping.
 _NO_EVIDENCE_STATUSES = (502, 503, 504)
+_TARGET_GONE_STATUSES = (404, 410, 604)  # they end a dialog too (RFC 5057 §5.1)
 _FLOW_FAILED_STATUSES = (STATUS_FLOW_FAILED, 480)  # from the proxy that held the connection to a phone
 # a node that runs a transfer changes its record every two or three seconds
 _PEER_TRANSFER_IDLE_TIMEOUT_MS = 5_000
@@ -244,7 +245,7 @@ class InDialogSender(ByeSender):
         is_hanging_up = self.worker.features[CallTracker].byes.has_pending_bye(party.dialog)
         if party.is_in_call and not is_hanging_up and (cseq := party.update(allocate_cseq)):
             ping = _Ping(self, party, reason)
-            request = DialogRequest(party, "INFO", cseq, ping.on_status)
+            request = DialogRequest(party, "INFO", cseq, ping.on_confirmation_status)
             request.on_undeliverable, request.on_no_response = ping.on_undeliverable, ping.on_no_response
             self.send(request)
         return True
@@ -448,6 +449,9 @@ class _Ping:
             if 200 <= status < 300 and party.dialog.is_live and may_lack_ping_support(party):
                 self.sender._repeater.store_ping_support(party)
         self.sender._on_party_status(party, self.reason, self.sent_epoch, status)
+
+    def on_confirmation_status(self, status: int) -> None:
+        self.on_status(STATUS_NO_SUCH_DIALOG if status in _TARGET_GONE_STATUSES else status)
 
     def on_undeliverable(self) -> None:
         self.sender.on_ping_undeliverable(self.party.reference, self.reason, self.sent_epoch)

@@ -460,8 +460,9 @@ def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, calle
     if takeover_ms:
         write_verdict(node.cluster, "vip", PublishedVerdict(Verdict.SOLE, synced_ms + takeover_ms))
     InDialogSender(node.world.worker, calls.dialog_tracker).send_due_requests_for_dialog(node.key)
-    for ping in node.advance(0):
-        node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
+    pings = node.advance(0)
+    for ping in pings:  # an INFO confirms each 481
+        pings += node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
     node.advance(1)
     assert node.dialog.is_live == is_live
 

@@ -52,6 +52,14 @@ def test_call_ends_once_a_party_has_left(tmp_path, party, talk_s, status, within
 
 
 @each_party
+@pytest.mark.parametrize("info", [404, 410, 604])
+def test_call_ends_if_the_target_of_the_second_opinion_is_gone(tmp_path, party, info):
+    kit = default_trunk(tmp_path)
+    answered_call(kit)
+    assert {("BYE", CALLER), ("BYE", NORTH)} <= set(talk(kit, 35, party, OPTIONS=481, INFO=info))
+
+
+@each_party
 @pytest.mark.parametrize("options", [SILENCE, 405, 408, 481, 501])
 @pytest.mark.parametrize(("info", "statement"), [(200, "pass"), (405, "pass"), (200, 'request.create_dialog("Pp")')])
 def test_party_without_support_for_options_keeps_its_call(tmp_path, party, options, info, statement):
