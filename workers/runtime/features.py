@@ -17,7 +17,6 @@ from proxy.core.context import WorkerContext
 from proxy.core.default_checks import DefaultChecks
 from proxy.core.emergency import EmergencyMatcher
 from proxy.core.proxy_core import ProxyCore
-from proxy.features.access.unhandled_redirect import follow_unhandled_redirect
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.auth.known_transferor import UdpReferUsers
@@ -31,6 +30,7 @@ from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
 from proxy.features.recording.recordings import Recordings
+from proxy.features.redirect.unhandled_redirect import follow_unhandled_redirect
 from proxy.features.stir_shaken.feature import drop_certificate
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses

@@ -550,14 +550,18 @@ class Authentication(Feature):
         return result is not None and is_pbx(result.encoded_rows)
 
     async def is_user_suspended(self, user: User) -> bool:
-        """Return True if a user is known to be suspended or removed; False also if the database has failed."""
+        """Return True if a user is known to be suspended; False also if the database has failed."""
         result = await self._look_up_subscriber(user)
-        if result is not None and result.lookup_status != RESULT_FOUND and not self.uses_policy_passwords:
-            # With `authorize(password=…)`, users have no rows, but then the policy cannot look them up either.
-            directory = self.user_lookup.worker.features.get(UserDirectory)
-            if directory is not None and directory.is_read_by_policy:
-                return True
         return is_account_suspended(self.user_lookup.worker, result.encoded_rows if result else b"", user.domain)
+
+    async def is_user_removed(self, user: User) -> bool:
+        """Return True if the database is known to lack a user, whose phone may still be registered."""
+        # With `authorize(password=…)`, users have no rows, but then the policy cannot look them up either.
+        directory = self.user_lookup.worker.features.get(UserDirectory)
+        if self.uses_policy_passwords or directory is None or not directory.is_read_by_policy:
+            return False
+        result = await self._look_up_subscriber(user)
+        return result is not None and result.lookup_status != RESULT_FOUND
 
     async def _look_up_subscriber(self, user: User) -> CachedUserQueryResult | None:
         query = self.build_subscriber_query(user.name, self.rules.realm or user.realm, user.domain)

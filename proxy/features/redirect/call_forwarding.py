@@ -157,7 +157,12 @@ async def _find_refusal(request: ProxyRequest, forward: Forward, visited: list[b
     if is_emergency_number_for(worker, user_for_aor(worker, forward.user), number):
         return 403
     auth = worker.features.get(Authentication)
-    if auth is not None and await auth.is_user_suspended(auth.user_for_aor(forward.user)):
+    user = None if auth is None else auth.user_for_aor(forward.user)
+    if (
+        auth is not None
+        and user is not None
+        and (await auth.is_user_suspended(user) or await auth.is_user_removed(user))
+    ):
         request.rejected_by, request.failure_cause = REJECTED_BY_AUTHENTICATION, causes.SUSPENDED_USER
         return 403
     return 0 if admit_forward(request, forward.user) else 480

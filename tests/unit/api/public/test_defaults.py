@@ -188,7 +188,7 @@ def test_forwarded_call_enters_the_invite_handler_as_a_call_of_the_forwarder(tmp
         else:
             await request.relay_to("carriers")
     """
-    kit = kit_for(tmp_path, invite_handler(body), users={"alice": "pw"}, gateways=CARRIERS)
+    kit = kit_for(tmp_path, invite_handler(body), users={"alice": "pw", "bob": "pw"}, gateways=CARRIERS)
     invite = kit.request("INVITE", BOB, password="pw")[-1]
     sent = kit.answer(invite, 302, headers={"Contact": f"<{NUMBER}>"})
     assert sent[-1].line == "INVITE sip:+4930123@192.0.2.50"
