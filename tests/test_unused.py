@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
 # Functions with these decorators are called through them.
-ENTRIES = ["@command", "@register_subcommand", "@model_validator", "@compiles"]
+ENTRIES = ["@command", "@register_subcommand", "@model_validator", "@field_validator", "@sipherd.on_*", "@compiles"]
 
 # fmt: off
 USED_ELSEWHERE = {

@@ -82,16 +82,16 @@ def test_concurrent_increments_on_two_nodes_are_not_lost(nodes):
 
 def test_ban_applies_on_all_nodes_and_survives_restart(nodes):
     one, other = nodes
-    with OptionsPhone(one, "127.0.0.2") as intruder, OptionsPhone(other, "127.0.0.2") as again:
+    with OptionsPhone(one, "127.0.0.9") as intruder, OptionsPhone(other, "127.0.0.9") as again:
         intruder.send_options("intruder", "x")
         for each in nodes:
-            wait_for(lambda each=each: each.ctl("pike_list") == {"IPs": ["127.0.0.2"]})
+            wait_for(lambda each=each: each.ctl("pike_list") == {"IPs": ["127.0.0.9"]})
         again.send_options("bob", "y")
-        assert one.log.count("source banned source=127.0.0.2 reason=policy seconds=600") == 1
+        assert one.log.count("source banned source=127.0.0.9 reason=policy seconds=600") == 1
         other.stop()
         other.start()
-        assert other.ctl("pike_list") == {"IPs": ["127.0.0.2"]}
-        assert other.ctl("pike_rm", "127.0.0.2") == "OK"
+        assert other.ctl("pike_list") == {"IPs": ["127.0.0.9"]}
+        assert other.ctl("pike_rm", "127.0.0.9") == "OK"
         wait_for(lambda: one.ctl("pike_list") == {"IPs": []})
         intruder.send_options("bob", "z")
         assert intruder.is_answered("z", 10)
