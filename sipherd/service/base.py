@@ -10,6 +10,8 @@ import sipherd
 
 PROFILE: Final = "caller"  # counts the calls to carriers by payer
 TABLE: Final = "spent"  # today's spending, and who has called an emergency number
+_TELEVOTING: Final = "+49137"  # shared-cost for the library, but each call is charged like a premium one
+_UK_SERVICE_NUMBERS: Final = "+4484"  # premium for the library, but ordinary businesses have them
 
 
 class ServiceBase:
@@ -19,7 +21,17 @@ class ServiceBase:
         self.settings = settings
         self.home = settings.home
         self.zone = settings.zone or UTC
+        self._premium_prefixes = (_TELEVOTING, *settings.premium)
         self._exists_by_gateway_set: dict[str, bool] = {}
+
+    def read_number(self, dialled: str, home: sipherd.Home, from_carrier: bool) -> sipherd.Number | None:
+        """Return the public number or the short code that was dialled; None if it is neither."""
+        number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
+        if number is not None and number.digits.startswith(self._premium_prefixes):
+            return number._replace(classes=number.classes | {"premium"}, is_free=False)
+        if number is not None and number.digits.startswith(_UK_SERVICE_NUMBERS):
+            return number._replace(classes=number.classes - {"premium"} | {"shared_cost"})
+        return number
 
     def has_gateways(self, request: sipherd.Request, name: str) -> bool:
         """Return True if the configuration has the section `[gateways.NAME]`."""

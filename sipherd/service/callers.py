@@ -15,7 +15,7 @@ class Callers(ServiceBase):
         """Return True if the asserted or the presented number of the caller is in the callee's `blocked_callers`."""
         return any(
             number.startswith(blocked[:-1]) if blocked.endswith("*") else number == blocked
-            for number in await self._list_caller_numbers(request, callee.domain)
+            for number in await self._list_caller_numbers(request, callee)
             for blocked in callee.settings.blocked_callers
         )
 
@@ -24,11 +24,11 @@ class Callers(ServiceBase):
         owners = {number: user for user in reversed(users) if (number := read_target(user, "mobile"))}
         if not owners or request.is_parallel_forward:
             return {}
-        callers = await self._list_caller_numbers(request, users[0].domain)
+        callers = await self._list_caller_numbers(request, users[0])
         return {user.aor: request.forward_target(x, by=user) for x, user in owners.items() if x not in callers}
 
-    async def _list_caller_numbers(self, request: sipherd.Request, domain: str) -> list[str]:
-        """Return the numbers in From and P-Asserted-Identity, as a user in a domain would dial them."""
+    async def _list_caller_numbers(self, request: sipherd.Request, callee: sipherd.User) -> list[str]:
+        """Return the numbers in From and P-Asserted-Identity, as the callee would dial them."""
         uris = [request.from_uri]
         for value in request.headers.get_all("P-Asserted-Identity", split=True):
             with suppress(ValueError):
@@ -37,7 +37,9 @@ class Callers(ServiceBase):
         for uri in uris:  # an extension is still there, because only a relay replaces it
             user = None if request.gateway or uri.user[:1] == "+" else await request.find_user(uri.user, uri.host)
             if user is not None:
-                numbers.append(user.name if user.domain == domain else user.number)
-            elif number := sipherd.parse_number(uri.user, self.home, from_carrier=True):
-                numbers.append(number.e164)
+                numbers.append(user.name if user.domain == callee.domain else user.number)
+                continue
+            for home in (self.home, self.home.of(callee.number)):  # a carrier may use either national format
+                if number := sipherd.parse_number(uri.user, home, from_carrier=True):
+                    numbers.append(number.e164)
         return numbers

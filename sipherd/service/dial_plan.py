@@ -8,24 +8,18 @@ from urllib.parse import quote, unquote
 import sipherd
 from sipherd.service.base import find_colleague
 from sipherd.service.incoming import IncomingCalls
-from sipherd.service.outgoing import OutgoingCalls
 from sipherd.service.star_codes import StarCodes
 from sipherd.service.trunks import is_over_call_rate, restore_plus
 from sipherd.service.user_settings import UserSettings
 from sipherd.service.voicemail import is_voicemail_code
 
 PORTED_OUT: Final = "ported-out"  # the user who has those of our numbers that another provider now serves
-_TELEVOTING: Final = "+49137"  # shared-cost for the library, but each call is charged like a premium one
 
 
-class Service(IncomingCalls, OutgoingCalls, StarCodes):
+class Service(IncomingCalls, StarCodes):
     """The telephone service. Each public method is a step that a subclass may replace."""
 
     user_settings: type[UserSettings] = UserSettings
-
-    def __init__(self, settings: sipherd.ServiceSettings) -> None:
-        super().__init__(settings)
-        self._premium_prefixes = (_TELEVOTING, *settings.premium)
 
     async def register(self, request: sipherd.Request) -> None:
         """Store the contact of an authenticated phone."""
@@ -109,13 +103,6 @@ class Service(IncomingCalls, OutgoingCalls, StarCodes):
             await self.ring_for_callback(request, None, callers)
         else:
             request.reply(404)  # only calls of our users go to a carrier
-
-    def read_number(self, dialled: str, home: sipherd.Home, from_carrier: bool) -> sipherd.Number | None:
-        """Return the public number or the short code that was dialled; None if it is neither."""
-        number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
-        if number is not None and number.digits.startswith(self._premium_prefixes):
-            return number._replace(classes=number.classes | {"premium"}, is_free=False)
-        return number
 
     async def _deliver(
         self, request: sipherd.Request, caller: sipherd.User | None, callee: sipherd.User, name: str, is_extension: bool

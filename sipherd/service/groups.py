@@ -62,7 +62,7 @@ async def ring_members(
             result = await request.relay(targets, timeout=group.settings.ring_seconds, continue_on_6xx=True)
             if result.ok or request.cancelled:
                 return ""
-            reasons.add(find_reason(result))
+            reasons.add("no-answer" if result.rang_out else find_reason(result).replace("deflection", "user-busy"))
             request.discard_failures()
     return next((each for each in ("no-answer", "user-busy") if each in reasons), "unavailable")
 

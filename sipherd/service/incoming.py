@@ -20,6 +20,7 @@ _FORWARD_BY_REASON: Final = {
     "no-answer": "forward_no_answer",
     "unavailable": "forward_unreachable",
 }
+_CALLBACK_LEAD_S: Final = 15  # for which an emergency caller's phones ring before those of the number's owner
 
 
 class IncomingCalls(Callers, Voicemail, EmergencyCalls):
@@ -58,8 +59,9 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
     async def ring(self, request: sipherd.Request, callee: sipherd.User) -> str:
         """Ring a user's phones and mobile. Return why none has answered (RFC 5806), or "" if nothing is left to do."""
         settings: UserSettings = callee.settings
-        has_forward = settings.forward_no_answer or settings.forward_unreachable
-        has_next_step = has_forward or self.has_gateways(request, "voicemail")
+        is_pbx = await callee.is_pbx()  # it has its own ring times and mailboxes
+        has_fallback = not is_pbx and (settings.forward_unreachable or self.has_mailbox(request, callee))
+        has_next_step = settings.forward_no_answer or has_fallback
         timeout = settings.ring_seconds if has_next_step or "ring_seconds" in settings.model_fields_set else None
         targets = await request.lookup_number(number_format=settings.number_format)
         if settings.mobile:
@@ -69,7 +71,10 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
             return ""
         is_wrong_extension = result.response and result.status in (403, 404, 484) and request.uri.user != callee.name
         reason = find_reason(result)
-        return "" if is_wrong_extension or (await request.follow_redirect(result)).ok else reason
+        is_rejected_by_pbx = is_pbx and result.response and result.status // 100 in (4, 6)
+        if is_wrong_extension or (is_rejected_by_pbx and not read_target(callee, _FORWARD_BY_REASON[reason])):
+            return ""
+        return "" if (await request.follow_redirect(result)).ok else reason
 
     async def ring_group(self, request: sipherd.Request, group: sipherd.User, colleague: sipherd.User | None) -> str:
         """Ring the members of a group who are available, except the caller. The result is as for `ring`."""
@@ -85,6 +90,11 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
     ) -> None:
         """Ring every phone that an emergency centre may want, whatever the settings say, and divert nothing."""
         users = [] if callee is None else await list_members(request, callee)
+        if callee is not None and callers and callee.aor not in callers:  # a colleague must not answer at once
+            own_phones = [phone for aor in callers for phone in request.lookup(build_uri(aor))][:MAX_TARGETS]
+            if own_phones and (await request.relay(own_phones, timeout=_CALLBACK_LEAD_S, continue_on_6xx=True)).ok:
+                return
+            request.discard_failures()
         phones = [] if callee is None else await request.lookup_number(number_format=callee.settings.number_format)
         for aor in callers:
             phones += [] if any(aor == user.aor for user in users) else request.lookup(build_uri(aor))
@@ -106,4 +116,6 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
     def is_open(self, request: sipherd.Request, callee: sipherd.User) -> bool:
         """Return True during a user's opening hours."""
         settings: UserSettings = callee.settings
-        return not settings.has_opening_hours or is_within_hours(request.now(settings.time_zone or self.zone), settings)
+        if not settings.has_opening_hours:
+            return True
+        return is_within_hours(request.now(settings.time_zone or self.zone), settings.open_days, settings.open_hours)

@@ -6,7 +6,8 @@ import re
 from typing import Final
 
 import sipherd
-from sipherd.service.base import ServiceBase, find_colleague
+from sipherd.service.base import find_colleague
+from sipherd.service.outgoing import OutgoingCalls
 from sipherd.service.user_settings import LONGEST_BARE_EXTENSION
 
 # By setting: the code that switches it on, and the one that switches it off.
@@ -45,7 +46,7 @@ def read_star_code(dialled: str, home: sipherd.Home) -> tuple[str, str | bool] |
     return None
 
 
-class StarCodes(ServiceBase):
+class StarCodes(OutgoingCalls):
     """The step for a number that begins with * or #."""
 
     async def run_star_code(
@@ -60,6 +61,9 @@ class StarCodes(ServiceBase):
         try:
             if isinstance(value, str) and value:
                 value = await self._resolve_target(request, user, value, home)
+                if await self._is_barred_target(request, user, value, home):
+                    request.reply(403, "Number barred")
+                    return
             await user.change(**{name: value})
         except ValueError:
             request.reply(484)
@@ -76,3 +80,12 @@ class StarCodes(ServiceBase):
         if number is None or number.is_emergency:
             raise ValueError(text)
         return number.digits
+
+    async def _is_barred_target(
+        self, request: sipherd.Request, user: sipherd.User, target: str, home: sipherd.Home
+    ) -> bool:
+        """Return True if a forward to a stored target would go to a carrier, and be barred."""
+        number = self.read_number(target, home, from_carrier=False)
+        if number is None or number.is_essential or not self.is_barred(user, number):
+            return False
+        return await request.find_user(target, user.domain) is None

@@ -7,26 +7,37 @@ from difflib import get_close_matches
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 from zoneinfo import ZoneInfo
 
-from pydantic import AfterValidator, BaseModel, Field, ValidationError, create_model, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    ValidationError,
+    create_model,
+    field_validator,
+    model_validator,
+)
 
 import sipherd
+from sipherd.service.opening_hours import ALL_DAY, DAYS, Day, expand_days, parse_hours
 
-Day = Literal["mon", "tue", "wed", "thu", "fri", "sat", "sun"]
-DAYS: Final[tuple[Day, ...]] = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
-ALL_DAY: Final = "00:00-24:00"
-_TIME: Final = "([01][0-9]|2[0-3]):[0-5][0-9]"
-_HOURS: Final = re.compile(f"{_TIME}-({_TIME}|24:00)")
 LONGEST_BARE_EXTENSION: Final = 6  # a longer one needs its domain, because it may be a damaged public number
 _E164: Final = re.compile(r"\+[1-9][0-9]{7,14}")
 # A bare word is more likely a mistake, such as "off".
 _COLLEAGUE: Final = re.compile(rf"[0-9]{{1,{LONGEST_BARE_EXTENSION}}}|[^@\s]+@[\w.-]+")
 _BLOCKED_CALLER: Final = re.compile(r"\+[1-9][0-9]{0,14}\*?")
+_PHONE_NUMBER: Final = Field(json_schema_extra={"format": "phone-number"})
 
 
 def _validate_hours(text: str) -> str:
-    if not _HOURS.fullmatch(text):
-        raise ValueError("write it as in 08:00-18:00")
+    parse_hours(text)
     return text
+
+
+def _expand_day_ranges(value: object) -> object:
+    if not isinstance(value, list | tuple):
+        return value
+    return tuple(day for item in value for day in (expand_days(str(item)) or [item]))
 
 
 def _validate_time_zone(name: str) -> str:
@@ -47,17 +58,18 @@ class UserSettings(BaseModel, frozen=True):
 
     provider: ClassVar[sipherd.ServiceSettings]
 
-    forward_always: str = ""
-    forward_busy: str = ""
-    forward_no_answer: str = ""
-    forward_unreachable: str = ""
-    forward_closed: str = ""
-    mobile: str = ""
+    forward_always: Annotated[str, _PHONE_NUMBER] = ""
+    forward_busy: Annotated[str, _PHONE_NUMBER] = ""
+    forward_no_answer: Annotated[str, _PHONE_NUMBER] = ""
+    forward_unreachable: Annotated[str, _PHONE_NUMBER] = ""
+    forward_closed: Annotated[str, _PHONE_NUMBER] = ""
+    mobile: Annotated[str, _PHONE_NUMBER] = ""
     ring_seconds: int = Field(25, ge=5, le=120)
+    voicemail: bool = True
     do_not_disturb: bool = False
     reject_anonymous: bool = False
-    blocked_callers: tuple[str, ...] = ()
-    open_days: tuple[Day, ...] = DAYS
+    blocked_callers: Annotated[tuple[str, ...], _PHONE_NUMBER] = ()
+    open_days: Annotated[tuple[Day, ...], BeforeValidator(_expand_day_ranges)] = DAYS
     open_hours: Annotated[str, AfterValidator(_validate_hours)] = ALL_DAY
     time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = ""
     members: tuple[Annotated[str, AfterValidator(_validate_member)], ...] = Field((), max_length=30)

@@ -20,9 +20,13 @@ def is_voicemail_code(dialled: str, home: sipherd.Home) -> bool:
 class Voicemail(ServiceBase):
     """The steps that involve the gateway set `voicemail`, which is optional."""
 
+    def has_mailbox(self, request: sipherd.Request, user: sipherd.User) -> bool:
+        """Return True if callers can leave a message for a user."""
+        return bool(user.settings.voicemail) and self.has_gateways(request, "voicemail")
+
     async def call_voicemail(self, request: sipherd.Request, callee: sipherd.User, reason: str) -> None:
         """Let the caller leave a message, or else reject the call. `reason` is that of Diversion (RFC 5806)."""
-        if not self.has_gateways(request, "voicemail"):
+        if not self.has_mailbox(request, callee):
             request.reply(486 if reason in ("user-busy", "do-not-disturb") else 480)
             return
         request.change_uri(user=quote(callee.name, safe="+"))

@@ -35,6 +35,7 @@ class Provider:
 
     def __init__(self, stack, directory, country, numbers, policy=""):
         self._stack, self._directory = stack, directory
+        self._tones = iter((440.0, 700.0, 1_000.0, 1_300.0))  # so that no earlier call passes for a later one
         port, webhook_port = find_free_port(), find_free_port()
         stack.callback((transport := SharedUdpTransport(("127.0.0.1", port), CARRIER_HOST)).close)
         self.carrier = AutoReplyUserAgent("", transport)
@@ -69,7 +70,7 @@ class Provider:
 
     def add_phones(self, *users, domain=DOMAIN):
         phones = []
-        for user, tone in zip(users, (440.0, 700.0, 1_000.0), strict=False):
+        for user, tone in zip(users, self._tones, strict=False):
             options = {"domain": domain, "password": PASSWORD, "tone": tone}
             phones.append(phone := Baresip(self._directory / f"{user}@{domain}", user, self.server.port, **options))
             self._stack.callback(phone.stop)
@@ -178,7 +179,7 @@ def test_business_of_the_manual(start):
     assert (event["data"]["aor"], event["data"]["public_number"]) == ("102@acme.example", "+13125550200")
     bob.command("hangup")
     bob.wait_event("CALL_CLOSED")
-    assert talk(customer, "5550200", bob, others=[ann]) == customer.user, "the callback is not forwarded"
+    assert talk(customer, "5550200", bob) == customer.user, "the callback is not forwarded"
 
 
 def test_policy_of_the_manual_adds_a_setting_and_gets_the_event(start):

@@ -279,6 +279,11 @@ def test_anonymous_call_rejection(provider):
         ("22:00-06:00", "2027-01-04T12:00", False),
         ("22:00-06:00", "2027-01-04T21:00", True),
         ("22:00-06:00", "2027-01-05T02:00", True),
+        ("09:00-12:00,13:00-17:00", "2027-01-04T11:30", False),
+        ("09:00-12:00, 13:00-17:00", "2027-01-04T12:00", True),
+        ("tue-sun 09:00-17:00,mon 09:00-11:00", "2027-01-04T09:59", True),
+        ("tue-sun 09:00-17:00,mon 09:00-11:00", "2027-01-04T10:00", False),
+        ("sat-mon 06:00-07:00,22:00-06:00", "2027-01-05T02:00", True),
     ],
 )
 def test_opening_hours(provider, hours, utc, is_open):
@@ -386,7 +391,7 @@ def test_message_reaches_no_gateway(provider, number):
         ("*21*015112345678#", "#21#", "forward_always", MOBILE),
         (f"*67*{MOBILE}", "#67", "forward_busy", MOBILE),
         ("*61*555101#", "#61#", "forward_no_answer", BOB),
-        ("*62*0040123456789#", "#62#", "forward_unreachable", "+40123456789"),
+        ("*62*0040211234567#", "#62#", "forward_unreachable", "+40211234567"),
         ("*26#", "#26#", "do_not_disturb", True),
         ("*77", "#77#", "reject_anonymous", True),
     ],

@@ -6,7 +6,7 @@ import pytest
 
 import sipherd
 from tests.support.example_numbers import COUNTRIES, e164, list_classes, list_domestic_forms, list_examples
-from tests.support.features.service_site import GATEWAYS, ServiceSite, address_in
+from tests.support.features.service_site import GATEWAYS, HOME, ServiceSite, address_in
 
 SAMPLE = ("US", "GB", "FR", "IT", "BR", "IN", "AU", "RU")
 CHICAGO, LONDON, MANCHESTER, PARIS = "+13125550100", "+442079460100", "+441614960100", "+33199001234"
@@ -131,11 +131,37 @@ def test_no_forward_reaches_an_emergency_number_of_the_users_country(site):
     assert site.reached(site.call_in(LONDON)) == f"voicemail {LONDON}"
 
 
-def test_extension_wins_only_over_an_emergency_number_of_another_country(site):
-    assert site.reached(site.dial(MUMBAI, "100")) == "carriers 100"
+def test_extension_wins_only_over_an_emergency_number_that_is_foreign_to_the_caller(site):
     site.add("100")
     site.add("911")
-    assert [site.reached(site.dial(MUMBAI, number)) for number in ("100", "911")] == ["100", "carriers 911"]
+    assert [site.reached(site.dial(MUMBAI, number)) for number in ("100", "911")] == ["carriers 100", "carriers 911"]
+    assert site.reached(site.dial(CHICAGO, "100")) == "100"
+
+
+def test_emergency_number_passes_after_an_outside_line_unless_that_is_an_extension(site):
+    site.users.suspended.add(f"{CHICAGO}@{HOME}")
+    calls = [(CHICAGO, "9911"), (CHICAGO, "1911"), (LONDON, "9999"), (LONDON, "0112"), (LONDON, "5999")]
+    reached = ["carriers 911", "carriers 911", "carriers 999", "carriers 112", 404]
+    assert [site.reached(site.dial(*call)) for call in calls] == reached
+    assert site.reached(site.dial(LONDON, site.add("9999"))) == "9999"
+
+
+def test_uks_service_numbers_are_not_barred_with_its_premium_numbers(site):
+    assert [site.reached(site.dial(LONDON, x)) for x in ("08451234567", "09012345678")] == [
+        "carriers +448451234567",
+        403,
+    ]
+
+
+def test_star_code_rejects_a_barred_target_unless_it_is_a_user(site):
+    site.set(CHICAGO, barred=["international"])
+    codes = ("*7219005551234", "*72011442079460999", "*72011" + LONDON[1:])
+    assert [site.reached(site.dial(CHICAGO, code)) for code in codes] == [403, 403, "voicemail saved"]
+
+
+def test_blocked_caller_may_arrive_in_the_national_format_of_the_callee(site):
+    site.set(LONDON, blocked_callers=["+441614960123"])
+    assert [site.reached(site.call_in(LONDON, x)) for x in ("01614960123", "01614960124")] == [603, LONDON]
 
 
 def test_caller_is_anonymous_by_display_name_but_not_if_the_number_is_unavailable(site):

@@ -119,6 +119,23 @@ def test_hunt_group_rings_in_turn_and_ends_in_its_own_mailbox(site):
     assert last[-1].header("Diversion") == f"<sip:{SALES}>;reason=no-answer;counter=1"
 
 
+@pytest.mark.parametrize("status", [302, 486, 603])
+@pytest.mark.parametrize(("other_status", "expected"), [(180, CAT), (486, "voicemail 500")])
+def test_group_is_busy_only_if_no_member_rings_out(site, status, other_status, expected):
+    site.set(SALES, ring_seconds=5, forward_no_answer=CAT, forward_unreachable=OUTSIDE)
+    first, second = list_invites(site.call_in(MAIN_NUMBER))
+    site.answer(first, status, headers={"Contact": f"<sip:{OUTSIDE}@{ACME}>"})
+    sent = site.answer(second, other_status)
+    assert site.reached(site.advance(5.1) if other_status == 180 else sent) == expected
+
+
+def test_user_without_voicemail_rings_on_and_is_busy(site):
+    site.set(ANN, voicemail=False)
+    invite = site.call_in(ANNS_NUMBER)[-1]
+    site.answer(invite, 180)
+    assert (site.advance(60), site.reached(site.answer(invite, 486))) == ([], 486)
+
+
 def test_blocked_callers(site):
     site.set(ANN, blocked_callers=["(202) 555-0177", "+1876*", RIVALS_NUMBER])
     callers = ("+12025550177", "2025550177", "+18765550123", OUTSIDE)
@@ -147,7 +164,12 @@ def test_extension_without_a_number_presents_the_main_number_and_gets_the_callba
     assert site.dial(user, "100")[-1].header("From").startswith('"Cat Jones"')
     assert site.reached(site.call_in(MAIN_NUMBER)) == f"carriers {OUTSIDE}"
     assert caller_ids(site.dial(user, "911")) == {MAIN_NUMBER}
-    assert site.reached(site.call_in(MAIN_NUMBER)) == f"{ANN}, {BEN}, {user}"
+    sent = site.call_in(MAIN_NUMBER)
+    assert site.reached(sent) == user
+    site.answer(sent[-1], 180)
+    site.advance(14.9)
+    later = [each for each in site.advance(0.2) if each.header("Call-ID") == sent[-1].header("Call-ID")]
+    assert site.reached(later) == f"{ANN}, {BEN}, {user}"
 
 
 def test_callback_reaches_the_caller_if_no_user_has_the_main_number(site):

@@ -51,6 +51,23 @@ def test_pbx_gets_and_sends_numbers_in_its_format(country, name):
     assert read_numbers(site.dial_out("112", write(desk))) == ["112", desk]
 
 
+@pytest.mark.parametrize(
+    ("settings", "status", "expected"),
+    [
+        ({}, 486, 486),
+        ({}, 480, 480),
+        ({}, 503, "voicemail +13125550100"),
+        ({"forward_unreachable": MOBILE}, 486, 486),
+        ({"forward_busy": MOBILE}, 486, f"carriers {MOBILE}"),
+    ],
+)
+def test_pbx_decides_how_long_to_ring_and_what_the_caller_gets(settings, status, expected):
+    site = TrunkSite("US", **settings)
+    invite = site.call_in("+13125550142")[-1]
+    site.answer(invite, 180)
+    assert (site.advance(60), site.reached(site.answer(invite, status))) == ([], expected)
+
+
 def test_only_the_pbx_gets_national_numbers():
     site = TrunkSite("DE", number_format="national", mobile=MOBILE, ring_seconds=5)
     pbx, mobile = sorted(list_invites(site.call_in("+49305552123", "+4989333333")), key=lambda each: each.to.host)

@@ -84,3 +84,32 @@ def test_search_finds_a_number_in_any_notation_and_tenant(run):
     ):
         with pytest.raises(SipherdError, match=re.escape(error)):
             run(*words)
+
+
+@only_on("sqlite")
+def test_tenant_in_another_country_has_its_own_numbers(run, tmp_path):
+    run("tenant", "add", "b.example", "--number", "+442079460200")
+    run("user", "add", "101@b.example", "--no-password")
+    run("user", "add", "999@a.example", "--no-password")
+    run(
+        "user",
+        "set",
+        "101@b.example",
+        "mobile=07400 123456",
+        "blocked_callers=01614960123,+1*",
+        "open_days=mon-fri",
+        "time_zone=UTC",
+    )
+    run("user", "set", "999@a.example", "mobile=7702123456")
+    run("tenant", "set", "b.example", "forward_busy=02079460123")
+    shown = run("user", "show", "101@b.example")
+    assert all(number in shown for number in ("+447400123456", "+441614960123", "+442079460123"))
+    (tmp_path / "users.csv").write_text("username,domain,ha1,settings.mobile\n102,b.example,none,7702123456\n")
+    for words, error in (
+        (("user", "add", "999@b.example", "--no-password"), "is an emergency number"),
+        (("user", "set", "101@b.example", "mobile=(312) 555-0142"), "is no number in GB"),
+        (("user", "set", "101@b.example", "mobile=off"), "write a number"),
+        (("db", "import", str(tmp_path / "users.csv")), "write +447702123456"),
+    ):
+        with pytest.raises(SipherdError, match=re.escape(error)):
+            run(*words)

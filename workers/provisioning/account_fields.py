@@ -36,13 +36,18 @@ def parse_public_number(text: str, stored: Collection[str], config: Config, loca
 
 
 def change_settings(
-    check: SettingsCheck | None, stored: str, changes: Mapping[str, Any], inherited: str, location: FieldPath
+    check: SettingsCheck | None,
+    stored: str,
+    changes: Mapping[str, Any],
+    inherited: str,
+    number: str,
+    location: FieldPath,
 ) -> tuple[str | None, list[str]]:
     """Return the new value of the column `settings`, and the fields that change. Raise ApiProblem if one is invalid."""
     if check is None:
         raise make_http_409_error((*location, "settings"), NO_SETTINGS_TEXT)
     try:
-        check(stored, changes, inherited)
+        changes = check(stored, changes, inherited, number)
         merged = merge_settings(stored, changes)
     except InvalidSettings as error:
         errors = [((*location, "settings", *problem.path), problem.reason) for problem in error.problems]

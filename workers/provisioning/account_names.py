@@ -9,12 +9,14 @@ from proxy.numbers.written import normalize_number
 from workers.settings.sections import Config
 
 
-def read_new_name(name: str, config: Config, is_forced: bool) -> str:
+def read_new_name(name: str, config: Config, is_forced: bool, main_number: str = "") -> str:
     """Return the name under which to store a new user or alias. Raise ValueError if it must not be stored.
 
     Without a country, a policy may route by any notation, so the name is kept. `is_forced` keeps it too.
+    `main_number` is that of the tenant, which may be in another country.
     """
-    if name.isdigit() and name in (*config.routing.emergency, *config.service.home.emergency_numbers):
+    homes = config.service.home, config.service.home.of(main_number)
+    if name.isdigit() and (name in config.routing.emergency or any(name in x.emergency_numbers for x in homes)):
         raise ValueError(f"{name} is an emergency number: choose another name")
     if is_forced or not config.service.country:
         return name

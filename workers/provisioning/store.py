@@ -15,7 +15,7 @@ from workers.settings.sections import Config
 
 RecordJson = dict[str, Any]  # a record as the API returns it
 # Takes the stored settings, the changes and the tenant's settings, and may raise InvalidSettings.
-SettingsCheck = Callable[[str, Mapping[str, Any], str], None]
+SettingsCheck = Callable[[str, Mapping[str, Any], str, str], Mapping[str, Any]]
 ProgressCallback = Callable[[int, int], None]  # takes the number of records written, and their total
 BodyT = TypeVar("BodyT", bound=RequestBody)
 

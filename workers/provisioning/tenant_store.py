@@ -118,7 +118,8 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
         fields = [*values]
         if body.settings:
             stored = settings_text(row.get("settings"))
-            settings, changed = change_settings(self.check_settings, stored, body.settings, "", location)
+            number = {**row, **values}.get("number") or ""
+            settings, changed = change_settings(self.check_settings, stored, body.settings, "", number, location)
             values |= {"settings": settings} if changed else {}
             fields += changed
         return values, fields

@@ -149,6 +149,10 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
 
     normalize_record_id = staticmethod(_canonical_user)
 
+    def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
+        super().__init__(connection, config, changed_records)
+        self._tenant_by_domain: dict[str, TenantRecord] = {}
+
     def resolve_ids(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> Sequence[ApiWriteOperation[BodyT]]:
         """Return the entries with each new number in E.164 format. Raise ApiProblem for a name that is rejected."""
         resolved: dict[str, ApiWriteOperation[BodyT]] = {}
@@ -167,8 +171,9 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
 
     def _resolve_id(self, entry: ApiWriteOperation[Any]) -> str:
         name, domain = _split_user_id(entry.id)
+        main_number = self._get_tenant(domain).number if name.isdigit() else ""
         try:
-            new_name, reason = read_new_name(name, self.config, entry.body.force), ""
+            new_name, reason = read_new_name(name, self.config, entry.body.force, main_number), ""
         except ValueError as error:
             new_name, reason = "", str(error)
         if new_name == name or self.get(entry.id) is not None:
@@ -180,6 +185,11 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
         if reason:
             raise make_invalid_value_error((*entry.location_in_batch, "id"), reason)
         return f"{new_name}@{domain}"
+
+    def _get_tenant(self, domain: str) -> TenantRecord:
+        if domain not in self._tenant_by_domain:
+            self._tenant_by_domain[domain] = read_tenant(self.connection, domain)
+        return self._tenant_by_domain[domain]
 
     def _reject_other_notation(self, record_id: str, location: FieldPath) -> None:
         """Raise ApiProblem if a missing id stands for another. Deleting that would be unsafe to repeat."""
@@ -194,7 +204,6 @@ class UserStore(_NamedRecordStore[User]):
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         super().__init__(connection, config, changed_records)
-        self._tenant_by_domain: dict[str, TenantRecord] = {}
         self._users_with_new_addresses: set[UserAddress] = set()
         self._number_by_id: dict[str, str] = {}  # the chosen ones
         self._revoked_users: list[UserAddress] = []
@@ -240,7 +249,10 @@ class UserStore(_NamedRecordStore[User]):
         fields += [column.removeprefix("public_") for column in values]
         if entry.body.settings:
             stored, inherited = settings_text(row.get("settings")), self._get_tenant(user[1]).settings
-            settings, changed = change_settings(self.check_settings, stored, entry.body.settings, inherited, location)
+            number = self._find_public_number(user, {**row, **values})
+            settings, changed = change_settings(
+                self.check_settings, stored, entry.body.settings, inherited, number, location
+            )
             values |= {"settings": settings} if changed else {}
             fields += changed
         if column := next((each for each in values if each not in row), None):
@@ -254,6 +266,13 @@ class UserStore(_NamedRecordStore[User]):
         if is_new or fields:
             self.changed_records.edits.add(AccountEdit("add user" if is_new else "change user", entry.id, (*fields,)))
         return values
+
+    def _find_public_number(self, user: UserAddress, row: Row) -> str:
+        """Return the number that a user presents, or ""."""
+        if number := column_text(row.get("public_number")) or (user[0] if is_public_number(user[0]) else ""):
+            return number
+        aliases = aliases_of(self.connection, user) if row["id"] else ()
+        return next((name for name, _ in aliases if is_public_number(name)), self._get_tenant(user[1]).number)
 
     def _compute_columns(self, entry: ApiWriteOperation[User], row: Row) -> dict[str, Any]:
         """Return the new values of those plain columns that a request changes. Empty ones are NULL."""
@@ -305,11 +324,6 @@ class UserStore(_NamedRecordStore[User]):
             if entry.body.end_calls:
                 require_dialog_tracking(self.config, entry.location_in_batch)
                 changes.addresses_to_hang_up.update([user], aliases_of(self.connection, user))
-
-    def _get_tenant(self, domain: str) -> TenantRecord:
-        if domain not in self._tenant_by_domain:
-            self._tenant_by_domain[domain] = read_tenant(self.connection, domain)
-        return self._tenant_by_domain[domain]
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a user with its aliases. Return False if the user does not exist."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from ipaddress import ip_network
 from typing import Final
@@ -9,6 +10,7 @@ from typing import Final
 from sqlalchemy import Connection, insert, update
 
 from loadtests.reliability.ledger.agent import DOMAIN, Address, UserAgent
+from loadtests.reliability.ledger.audit import RING_TIMEOUT_S
 from loadtests.reliability.ledger.traffic import (
     FORWARDING_PREFIXES,
     SUBSCRIBER_PREFIX,
@@ -45,6 +47,9 @@ def convert_to_trunks(connection: Connection, names: Iterable[str]) -> None:
         ports = [_DEAD_PORT, _PBX_PORT] if has_spare else [_PBX_PORT]
         values: dict[str, object] = dict.fromkeys(("ha1", "ha1_sha256", "ha1_sha512t256", "ha1b"), "")
         values |= {"pbx": 1, "addresses": address[0], "suspended": 1 if name == SUSPENDED_USER else None}
+        values["settings"] = json.dumps(
+            {"ring_seconds": int(RING_TIMEOUT_S), **settings_of_user(name)}
+        )  # else it rings on
         values["contacts"] = " ".join(f"sip:{address[0]}:{port}" for port in ports)
         connection.execute(update(users).where(users.c.username == name), values)
         block = {"alias_username": f"{name}*", "alias_domain": DOMAIN, "username": name, "domain": DOMAIN}

@@ -115,7 +115,7 @@ class Account:
         """Validate new values at once, and return the awaitable that stores them."""
         schema, entry = self._require_reader().schema, self._require_entry()
         changes = {name: to_jsonable_python(value) for name, value in values.items()}
-        schema.check_changes(entry.stored_settings, changes, self._get_tenant().settings)
+        changes = schema.check_changes(entry.stored_settings, changes, self._get_tenant().settings, self.profile.number)
         return MissingAwaitDetector("change", self._store(entry, changes))
 
     async def _store(self, entry: DirectoryEntry, changes: SettingValues) -> None:
@@ -131,6 +131,11 @@ class Account:
         if self._profile is None:
             await self.query_details()
         return self.profile.number
+
+    async def is_pbx(self) -> bool:
+        """Return True if the user is a PBX account."""
+        auth = self._worker.features.get(Authentication)
+        return auth is not None and await auth.is_pbx_account(self._user)
 
     def _get_tenant(self) -> TenantRecord:
         if self._tenant is None:

@@ -271,6 +271,12 @@ class RelayResult:
         return any(branch.ringing_since for branch in branches)
 
     @property
+    def rang_out(self) -> bool:
+        """True if a callee was still ringing at the timeout, even if `status` is another callee's rejection."""
+        branches = () if self._fork is None else self._fork.branches[self._first_branch_index :]
+        return any(branch.ringing_since and branch.is_timed_out for branch in branches)
+
+    @property
     def gateway(self) -> Gateway | None:
         """The gateway that accepted the request in `relay_to`; None if none did."""
         gateway = getattr(self._internal_result, "gateway", None)

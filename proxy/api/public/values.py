@@ -306,6 +306,16 @@ class User:
         awaitable: Awaitable[str] = self._require_account().find_public_number()
         return awaitable
 
+    def is_pbx(self) -> Awaitable[bool]:
+        """Return True if the user is a PBX account, which has many numbers.
+
+        Example:
+            if (callee := await request.find_user("100")) and await callee.is_pbx():
+                await request.relay(await request.lookup_number())
+        """
+        awaitable: Awaitable[bool] = self._require_account().is_pbx()
+        return awaitable
+
     def _require_account(self) -> Any:
         if self._account is None:
             raise RuntimeError("users come from request.authorize() and request.find_user()")

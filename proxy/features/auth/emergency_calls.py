@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from proxy.core.context import WorkerContext
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
@@ -11,13 +13,13 @@ from proxy.numbers.short_codes import load_short_codes
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.uri import unescape_user
 
+_HABITUAL_FIRST_DIGITS: Final = b"019"  # an outside line, or a long-distance call
+_EMERGENCY_DIGITS: Final = 3  # before a shorter number, such as France's 18, the digit more likely begins an extension
+
 
 def is_emergency_number_for(worker: WorkerContext, user: User, number: bytes) -> bool:
-    """Return True for an emergency number of the node, or of the user's country unless it is a colleague's extension.
-
-    India's 100, for example, is a usual extension at providers elsewhere.
-    """
-    return _is_emergency_number(worker, user, _find_home(worker, user), number)
+    """Return True for an emergency number of the node or of the user's country."""
+    return _is_emergency_number(worker, _find_home(worker, user), number)
 
 
 def mark_emergency_call(request: ServerRequest, user: User) -> None:
@@ -25,14 +27,14 @@ def mark_emergency_call(request: ServerRequest, user: User) -> None:
     if request.worker.emergency_call_matcher.has_emergency_request_uri(request.message):
         return
     home = _find_home(request.worker, user)
-    if _is_emergency_number(request.worker, user, home, _read_dialled(request, home)):
+    if _is_emergency_number(request.worker, home, _read_dialled(request, user, home)):
         request.message.has_prefixed_emergency_number = True
 
 
 def is_call_to_free_short_code(request: ServerRequest, user: User) -> bool:
     """Return True for a call to a number such as 988, unless that is a colleague's extension."""
     home = _find_home(request.worker, user)
-    dialled, country = _read_dialled(request, home), home.country
+    dialled, country = _read_dialled(request, user, home), home.country
     number = load_short_codes(country).parse(dialled.decode("latin-1")) if country and dialled.isdigit() else None
     return number is not None and number.is_essential and not get_number_owner(request.worker, dialled, user.domain)
 
@@ -40,7 +42,7 @@ def is_call_to_free_short_code(request: ServerRequest, user: User) -> bool:
 def report_emergency_call(request: ServerRequest, user: User) -> None:
     """Raise the event `emergency_call`."""
     worker, message = request.worker, request.message
-    dialled = _read_dialled(request, _find_home(worker, user))
+    dialled = _read_dialled(request, user, _find_home(worker, user))
     worker.log.add_to_event_history(
         HistoryEvent(
             EventKind.EMERGENCY_CALL,
@@ -54,10 +56,20 @@ def report_emergency_call(request: ServerRequest, user: User) -> None:
     )
 
 
-def _is_emergency_number(worker: WorkerContext, user: User, home: Home, number: bytes) -> bool:
+def _is_emergency_number(worker: WorkerContext, home: Home, number: bytes) -> bool:
     if worker.emergency_call_matcher.is_emergency_number(number):
         return True
-    return number.decode("latin-1") in home.emergency_numbers and not get_number_owner(worker, number, user.domain)
+    return number.decode("latin-1") in home.emergency_numbers
+
+
+def _skip_outside_line(worker: WorkerContext, user: User, home: Home, dialled: bytes) -> bytes:
+    """Return the emergency number that a user has dialled after a digit out of habit, as in 9911; else `dialled`."""
+    number = dialled[1:]
+    is_candidate = len(number) == _EMERGENCY_DIGITS and dialled[0] in _HABITUAL_FIRST_DIGITS
+    if is_candidate and number.decode("latin-1") in home.emergency_numbers:
+        is_short_code = load_short_codes(home.country).parse(dialled.decode("latin-1")) is not None
+        return dialled if is_short_code or get_number_owner(worker, dialled, user.domain) else number
+    return dialled
 
 
 def _find_own_number(worker: WorkerContext, user: User) -> bytes:
@@ -70,9 +82,10 @@ def _find_home(worker: WorkerContext, user: User) -> Home:
     return (worker.features.get(Home) or Home()).of(_find_own_number(worker, user).decode("latin-1"))
 
 
-def _read_dialled(request: ServerRequest, home: Home) -> bytes:
+def _read_dialled(request: ServerRequest, user: User, home: Home) -> bytes:
     """Return the number in the Request-URI without a prefix such as `*67`; b"" for a service URN."""
     if request.message.uri.scheme == b"urn":
         return b""
     text = unescape_user(request.message.uri.user.partition(b";")[0]).removeprefix(b"+").removesuffix(b"#")
-    return home.split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")
+    dialled = home.split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")
+    return _skip_outside_line(request.worker, user, home, dialled)

@@ -6,6 +6,7 @@ stored one. A tenant has such an object too, and its users inherit each setting 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
@@ -13,10 +14,14 @@ import orjson
 from pydantic import BaseModel, ValidationError
 
 from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
+from proxy.numbers.home import Home
+from proxy.numbers.written import normalize_number
 
 SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the namespace of a policy's module
 _ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
 _INHERITED_MARK: Final = " (set for the tenant)"
+_PHONE_NUMBER: Final = {"format": "phone-number"}  # the `json_schema_extra` of a field with such numbers
+_NATIONAL_NUMBER: Final = re.compile(r"(?:[-. ()/]*[0-9]){7,}")
 
 SettingValues = dict[str, Any]  # JSON values by field name
 
@@ -91,6 +96,15 @@ def _is_immutable(settings: BaseModel) -> bool:
     return bool(settings.model_config.get("frozen")) and not settings.__private_attributes__
 
 
+def _read_number(value: Any, home: Home) -> Any:
+    """Return a number in national format as E.164, and anything else unchanged."""
+    if not (isinstance(value, str) and _NATIONAL_NUMBER.fullmatch(value)):
+        return value
+    if number := normalize_number(value, home):
+        return number
+    raise ValueError(f"{value} is no number in {home.country}: write it with its area code, or with a +")
+
+
 class SettingsSchema:
     """The model that a policy has declared with `@sipherd.user_settings`. Raises TypeError if it is unsuitable."""
 
@@ -104,6 +118,7 @@ class SettingsSchema:
                 raise TypeError(f"the setting {name} must not have an alias")
         self.model = model
         self.field_names = model.model_fields.keys()
+        self._number_fields = {name for name, x in model.model_fields.items() if x.json_schema_extra == _PHONE_NUMBER}
         defaults = model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
         is_shareable = _is_immutable(defaults) and not any(each.default_factory for each in model.model_fields.values())
         self._shared_defaults = defaults if is_shareable else None
@@ -149,8 +164,14 @@ class SettingsSchema:
             problems.append(SettingProblem((), f"the stored text is not a JSON object{mark}"))
         return {name: value for name, value in values.items() if name in self.field_names}, problems
 
-    def check_changes(self, stored: str | None, changes: Mapping[str, Any], inherited: str = "") -> None:
-        """Raise InvalidSettings unless the changed values are valid together with the user's other valid ones."""
+    def check_changes(
+        self, stored: str | None, changes: Mapping[str, Any], inherited: str = "", own_number: str = ""
+    ) -> SettingValues:
+        """Return changes as they are to be stored, with phone numbers read in the country of the account's number.
+
+        Raise InvalidSettings unless they are valid together with the user's other valid values.
+        """
+        changes = {name: self._read_numbers(name, value, own_number) for name, value in changes.items()}
         removable = self.field_names | {name for name in decode_settings(stored) if changes.get(name) is None}
         if unknown := [self._describe_unknown(name) for name in changes if name not in removable]:
             raise InvalidSettings(unknown)
@@ -164,6 +185,15 @@ class SettingsSchema:
             if all(problem.path for problem in error.problems):
                 raise
             raise InvalidSettings(self._assign_to_fields(error.problems, {**changes, **values})) from None
+        return changes
+
+    def _read_numbers(self, name: str, value: Any, own_number: str) -> Any:
+        if name not in self._number_fields or not (home := Home().of(own_number)).country:
+            return value
+        try:
+            return [_read_number(x, home) for x in value] if isinstance(value, list) else _read_number(value, home)
+        except ValueError as error:
+            raise InvalidSettings([SettingProblem((name,), str(error))]) from None
 
     def check_value(self, name: str, value: Any) -> Any:
         """Return one value as it should be stored, or raise InvalidSettings. Rules across fields are not checked."""
@@ -172,7 +202,8 @@ class SettingsSchema:
         try:
             parsed = getattr(self._validate({name: value}), name)
         except InvalidSettings as error:
-            if problems := [problem for problem in error.problems if problem.path[:1] == (name,)]:
+            problems = [problem for problem in error.problems if problem.path[:1] == (name,)]
+            if any(each.is_wrong_type or name not in self._number_fields for each in problems):  # it lacks the country
                 raise InvalidSettings(problems) from None
             return value
         is_respelled = (type(value), type(parsed)) in ((str, bool), (float, int))  # "TRUE" or 12.0 from a spreadsheet
