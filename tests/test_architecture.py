@@ -469,6 +469,14 @@ def test_no_process_imports_another():
     assert seen > 100
 
 
+def test_cdr_queries_have_one_index_and_stay_out_of_the_processes_that_serve_calls():
+    graph = import_graph()
+    users = {name for name in graph if any(each.startswith("workers.cdrs.") for each in graph[name])}
+    allowed = ("sipherd.", "workers.archiver.", "workers.cdrs.", "workers.control.api.cdrs")
+    assert [name for name in users if not name.startswith(allowed)] == []
+    assert [name for name in users if "sqlite3" in imports_of_module(name) and "cdr" in name] == []
+
+
 def imports_of_module(module: str) -> list[str]:
     """Return the imports of one product module, from all of its source files."""
     paths = [path for path in sources() if module_name(path) == module]

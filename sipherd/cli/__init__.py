@@ -16,6 +16,7 @@ from workers.system.pure_python import use_pure_python_unless_fully_compiled
 RUST_PANIC_EXCEPTION_NAME = "PanicException"
 EXIT_INTERRUPTED = 130  # shell convention for SIGINT
 _COMMAND_GC_THRESHOLD = 200_000  # more objects than a command's imports create
+_CDR_COMMAND_NICENESS = 10  # a query can fill a core for minutes, which the server's calls need first
 
 
 def main() -> None:
@@ -24,6 +25,8 @@ def main() -> None:
     atexit.register(gc.freeze)  # collecting the imported modules at exit would take a quarter of a command's time
     if sys.argv[1:2] != ["run"]:
         gc.set_threshold(_COMMAND_GC_THRESHOLD)
+    if sys.argv[1:2] == ["cdr"]:
+        os.nice(_CDR_COMMAND_NICENESS)
     try:
         try:
             raise SystemExit(run_command(sys.argv[1:]))
