@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import lru_cache
 from itertools import chain
 from typing import IO, Final, TextIO, cast
 
@@ -23,6 +24,7 @@ CALL_COLUMNS: Final = (
     *("carrier", "code", "cause", "cost", "call_id", "did"),
 )
 _LAST_PRINTABLE_S: Final = 253_000_000_000
+_CACHED_TIMES: Final = 4_096  # at high call rates, many calls share a second
 
 
 def write_calls(batches: Iterable[list[Call]], file: IO[bytes], file_format: str, grouping: str | None) -> Totals:
@@ -38,7 +40,10 @@ def write_calls(batches: Iterable[list[Call]], file: IO[bytes], file_format: str
             file.write(b"\n".join([call[1] for call in calls]))
             file.write(b"\n")
     else:
-        _write_table(file, file_format, CALL_COLUMNS, map(_make_row, chain.from_iterable(batches)), totals)
+        convert_time: Callable[[int], Cell] = _format_local_time if file_format == "csv" else _to_local_time
+        make_time_cell = lru_cache(_CACHED_TIMES)(convert_time)
+        call_rows = (_make_row(call, make_time_cell) for calls in batches for call in calls)
+        _write_table(file, file_format, CALL_COLUMNS, call_rows, totals)
     file.flush()
     return totals
 
@@ -52,29 +57,35 @@ def _write_table(
     elif file_format == "csv":
         from workers.provisioning.spreadsheet import write_csv
 
-        texts = (["" if cell is None else str(_escape_unprintable(cell)) for cell in row] for row in rows)
-        write_csv(cast(TextIO, codecs.getwriter("utf-8")(file)), chain([header], texts))
+        write_csv(cast(TextIO, codecs.getwriter("utf-8")(file)), chain([header], map(_format_row, rows)))
     else:
 
         def iter_totals() -> Iterator[Sequence[Cell]]:  # they are known only after the other rows
             yield tuple(totals.to_fields().values())
 
-        cells = ([*map(_escape_unprintable, row)] for row in rows)
+        cells = ([_escape_unprintable(cell) if type(cell) is str else cell for cell in row] for row in rows)
         write_workbook(file, {"Calls": (header, cells), "Totals": (tuple(totals.to_fields()), iter_totals())})
 
 
-def _escape_unprintable(cell: Cell) -> Cell:
-    return repr(cell)[1:-1] if type(cell) is str and not cell.isprintable() else cell
+def _format_row(row: Sequence[Cell]) -> list[str]:
+    texts = ["" if cell is None else str(cell) for cell in row]
+    return texts if "".join(texts).isprintable() else [*map(_escape_unprintable, texts)]
 
 
-def _make_row(call: Call) -> Sequence[Cell]:
+def _escape_unprintable(text: str) -> str:
+    return text if text.isprintable() else repr(text)[1:-1]
+
+
+def _make_row(call: Call, make_time_cell: Callable[[int], Cell]) -> Sequence[Cell]:
     _, line, duration_ms, cost = call
     cdr = orjson.loads(line)
     code = cdr.get("code")
+    times = [
+        make_time_cell(int(seconds)) if type(seconds) in (int, float) and 0 <= seconds < _LAST_PRINTABLE_S else None
+        for seconds in (cdr.get("start"), cdr.get("answer"), cdr.get("end"))
+    ]
     return (
-        _to_local_time(cdr.get("start")),
-        _to_local_time(cdr.get("answer")),
-        _to_local_time(cdr.get("end")),
+        *times,
         Decimal(max(duration_ms, 0)).scaleb(-3),
         fields.read_payer(cdr),
         fields.read_calling_number(cdr),
@@ -90,7 +101,9 @@ def _make_row(call: Call) -> Sequence[Cell]:
     )
 
 
-def _to_local_time(seconds: object) -> datetime | None:
-    if not isinstance(seconds, int | float) or not 0 <= seconds < _LAST_PRINTABLE_S:
-        return None
-    return datetime.fromtimestamp(int(seconds), UTC).astimezone()
+def _to_local_time(seconds: int) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC).astimezone()
+
+
+def _format_local_time(seconds: int) -> str:
+    return str(_to_local_time(seconds))

@@ -26,6 +26,9 @@ _WORKBOOK_FILE_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xls
 _FORMULA_START_REGEX: Final = r"(?='*[ ]*[=+\-@\t\r])"
 _UNESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START_REGEX}")
 _ESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START_REGEX}")
+# A cell without these needs no escaping, and most of the millions in a month's CDRs have none.
+_FORMULA_LEADERS: Final = frozenset("' =+-@")
+_CELL_SEPARATOR_PATTERN: Final = re.compile(r"[;\t\r\n]")
 # ="007" keeps leading zeros in Excel
 _EXCEL_TEXT_FORMULA_PATTERN: Final = re.compile(r'="([^"]*)"')
 _COMMENT_MARKS: Final = ("#", "//", "--")
@@ -192,4 +195,9 @@ def write_csv(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
     writer = csv.writer(file, lineterminator="\n")
     for first, *others in rows:
         cells = [f"'{first}" if _COMMENT_LIKE_PATTERN.match(first) else first, *others]
-        writer.writerow([_UNESCAPED_FORMULA_PATTERN.sub(r"\1'", cell) for cell in cells])
+        may_split = _CELL_SEPARATOR_PATTERN.search("".join(cells))
+        writer.writerow([_escape(cell) if may_split or cell[:1] in _FORMULA_LEADERS else cell for cell in cells])
+
+
+def _escape(cell: str) -> str:
+    return _UNESCAPED_FORMULA_PATTERN.sub(lambda match: match[1] + "'", cell)
