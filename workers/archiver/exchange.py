@@ -88,9 +88,15 @@ class SegmentExchange:
 
     def _on_catalog(self, node: int, text: bytes, now: float) -> None:
         catalog = Catalog.model_validate_json(text)
+        starts_ms = self._list_starts_ms()
         self._store.catalog.merge(catalog)
+        # After a power cut, only a saved state shows that this node still ran when a peer started.
+        self._store.has_changed |= self._list_starts_ms() != starts_ms
         peer = self._peers.setdefault(node, _Peer(catalog, now))
         peer.catalog, peer.received_at = catalog, now
+
+    def _list_starts_ms(self) -> list[int]:
+        return [source.running_since_ms for source in self._store.catalog.sources.values()]
 
     def _send_data(self, node: int, name: str, offset: int) -> None:
         if offset < self._store.catalog.stored_bytes.get(name, 0):

@@ -117,12 +117,19 @@ def _has_left(catalog: Catalog, source: Source, peers: Collection[int], now_ms: 
 
 
 def find_obstacles(
-    catalog: Catalog, peers: Collection[int], period: Period, now_ms: int, expired_before_ms: int = 0
+    catalog: Catalog,
+    peers: Collection[int],
+    period: Period,
+    now_ms: int,
+    expired_before_ms: int = 0,
+    why_outdated: str = "",
 ) -> Iterator[Obstacle]:
     """Yield each reason why the stored segments may lack a CDR of a period.
 
     A node's files from before `expired_before_ms` may exist without ever having been copied. A period that asks for
     such a time fails even if the operator has accepted the gap.
+
+    If the catalog is outdated, a node's silence in it proves nothing, and `why_outdated` is reported instead.
     """
     if period.from_ms < catalog.wanted_since_ms:
         since = format_time(catalog.wanted_since_ms + 999)
@@ -139,16 +146,16 @@ def find_obstacles(
         yield Obstacle(f"node {node} has never sent its CDRs: it is down, or has cdr_copies = false")
     for node, source in sorted(sources.items()):
         if source.complete_until_ms < period.to_ms and not _has_left(catalog, source, peers, now_ms):
-            yield _explain_incomplete_source(node, source, now_ms)
+            yield _explain_incomplete_source(node, source, now_ms, why_outdated)
     if missing_bytes := count_missing_bytes(catalog, period):
         is_running = all(now_ms - each.reported_ms <= SILENT_AFTER_MS for each in sources.values())
         yield Obstacle(f"{missing_bytes:,} bytes of the copies have not arrived from the other nodes", is_running)
 
 
-def _explain_incomplete_source(node: int, source: Source, now_ms: int) -> Obstacle:
+def _explain_incomplete_source(node: int, source: Source, now_ms: int, why_outdated: str) -> Obstacle:
     until = format_time(source.complete_until_ms)
     if now_ms - source.reported_ms > SILENT_AFTER_MS:
-        return Obstacle(f"node {node} is down or unreachable, and may have more CDRs after {until}")
+        return Obstacle(why_outdated or f"node {node} is down or unreachable, and may have more CDRs after {until}")
     if source.disk_errno:
         return Obstacle(describe_disk_error(source))
     if not source.complete_until_ms:

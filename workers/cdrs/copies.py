@@ -14,13 +14,14 @@ from workers.cdrs.completeness import Gap, Obstacle, Period, format_time
 from workers.cdrs.query import CdrQuery
 from workers.cdrs.selection import InvalidFilterError
 from workers.cdrs.space import list_space_problems
-from workers.cdrs.store import STATE_FILE, StoreState, read_state
+from workers.cdrs.store import STATE_FILE, StoreState, measure_free_space, read_state
 from workers.runtime.archiver_link import FORGET_GAP_COMMAND, SAVE_COMMAND, THIS_NODE, VERIFY_COMMAND, send_to_archiver
 from workers.settings.sections import Config
 from workers.system.clocks import wall_ms
 
 _SAVE_TIMEOUT_S: Final = 2.0
 _SAVE_POLL_S: Final = 0.005
+_MAX_STATE_AGE_MS: Final = 5_000  # the archiver renews its report every two seconds
 _PERIOD_POLL_S: Final = 0.2
 _COMMAND_TIMEOUT_S: Final = 10.0
 
@@ -65,7 +66,7 @@ class CdrCopies:
         """Return how far each node's CDRs are on this node, and the problems."""
         state, now_ms = self._read_state(), wall_ms()
         catalog, sources = state.catalog, completeness.find_latest_sources(state.catalog)
-        obstacles = completeness.find_obstacles(catalog, state.peers, Period(catalog.wanted_since_ms, now_ms), now_ms)
+        obstacles = self._list_obstacles(state, Period(catalog.wanted_since_ms, now_ms), now_ms)
         problems = [completeness.describe_disk_error(source) for source in sources.values() if source.disk_errno]
         problems += list_space_problems(catalog, self._settings, now_ms)
         problems += [each.text for each in obstacles if not each.is_passing]
@@ -133,4 +134,25 @@ class CdrCopies:
         if period.to_ms > now_ms:
             return state, [Obstacle("the period has not ended")]
         expiry_ms = now_ms - self._settings.cdr_copy_days * DAY_MS
-        return state, list(completeness.find_obstacles(state.catalog, state.peers, period, now_ms, expiry_ms))
+        return state, self._list_obstacles(state, period, now_ms, expiry_ms)
+
+    def _list_obstacles(self, state: StoreState, period: Period, now_ms: int, expiry_ms: int = 0) -> list[Obstacle]:
+        why_outdated = self._explain_outdated_state(state, now_ms)
+        obstacles = completeness.find_obstacles(state.catalog, state.peers, period, now_ms, expiry_ms, why_outdated)
+        return list(dict.fromkeys(obstacles))
+
+    def _explain_outdated_state(self, state: StoreState, now_ms: int) -> str:
+        """Return a message if the archiver runs but has not saved its state when asked to, as on a full disk."""
+        source = state.catalog.own_source
+        if now_ms - source.reported_ms <= _MAX_STATE_AGE_MS:
+            return ""
+        try:
+            with suppress(BlockingIOError):
+                self._send_command(SAVE_COMMAND)
+            is_disk_full = measure_free_space(self._directory) < 0
+        except OSError:
+            return ""
+        return (
+            f"node {source.node} is running, but has not updated {self._directory / STATE_FILE}, so the CDRs after "
+            f"{format_time(source.reported_ms)} are unknown: {'its disk is full' if is_disk_full else 'see its log'}"
+        )

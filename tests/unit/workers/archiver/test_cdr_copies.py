@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import json
 import os
@@ -26,7 +27,7 @@ from sipherd.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from tests.support.sizes import sized
 from tests.support.workers.child_fixtures import close_table_files
 from workers.archiver.process import Archiver
-from workers.cdrs import copies, index_files
+from workers.cdrs import copies, index_files, store
 from workers.cdrs.catalog import DAY_MS, MAX_SEGMENTS
 from workers.cdrs.copies import CdrCopies
 from workers.cdrs.store import CopyStore
@@ -609,6 +610,28 @@ def test_nearly_full_disk_gets_no_copies_until_there_is_room(cluster, monkeypatc
     assert CdrCopies(first.config).read_status()["problems"] == []
 
 
+def test_node_that_cannot_save_its_catalog_names_its_disk_and_calls_no_node_down(cluster, monkeypatch):
+    def install_unless_full(staged, target):
+        if target.parent == second.copies:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        staged.replace(target)
+
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run(40)
+    before_ms = cluster.now_ms - 35_000
+    statvfs, full = os.statvfs, SimpleNamespace(f_bavail=0, f_blocks=1_000, f_frsize=4_096)
+    monkeypatch.setattr(os, "statvfs", lambda path: full if path == second.copies else statvfs(path))
+    monkeypatch.setattr(store, "install_durably", install_unless_full)
+    cluster.run(40)
+    (problem,) = CdrCopies(second.config).read_status()["problems"]
+    assert re.fullmatch(f"node 2 is running, .*{second.copies}.*: its disk is full", problem)
+    assert second.export()[1].endswith(f"incomplete:\n  {problem}\n")
+    assert second.export(to_ms=before_ms) == (written, "")
+    second.kill()
+    assert "node 2 is down" in second.export()[1]
+
+
 @pytest.mark.parametrize("is_exported", [True, False], ids=["found by an export", "found by the hourly check"])
 def test_damaged_copy_is_fetched_again(cluster, is_exported):
     first, second = cluster.create()
@@ -658,6 +681,23 @@ def test_lost_dialog_table_is_a_gap_unless_a_peer_ran(cluster, lines, first_faul
     assert second.export(to_ms=before_ms) == (written, "")
     CdrCopies(second.config).forget_gaps()
     assert second.export() == (written, "")
+
+
+@pytest.mark.parametrize("is_same_node", [True, False], ids=["the same node", "its peer"])
+@pytest.mark.parametrize("uptime_s", [3, 12])
+def test_second_power_cut_soon_after_a_boot_is_no_gap_while_a_node_runs(cluster, lines, is_same_node, uptime_s):
+    first, second = cluster.create()
+    written = first.write()
+    cluster.run(40)
+    for node, seconds in ((first, uptime_s), (first if is_same_node else second, 40)):
+        node.kill()
+        cluster.run(8)
+        mark_records_lost(node.context.tables.dialogs)
+        set_intact_since_timestamp_if_unset(node.context.tables.dialogs, cluster.now_ms / 1_000)
+        node.start()
+        cluster.run(seconds)
+    assert first.export() == second.export() == (written, "")
+    assert not any("gap in the CDR copies" in line for line in lines)
 
 
 def test_earlier_disk_that_returns_leaves_a_gap_that_can_be_accepted(cluster):
