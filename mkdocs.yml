@@ -50,6 +50,7 @@ nav:
       - Your first call, and a failover demo: first-call.md
       - A provider with two nodes: provider.md
       - The telephone service: service.md
+      - Spending caps and fraud alerts: spending.md
       - Everyday tasks: everyday-tasks.md
       - Installation: install.md
       - Docker, Podman and Kubernetes: containers.md

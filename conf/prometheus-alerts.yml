@@ -96,6 +96,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has warnings. Run `sipherd ctl warnings` there."
+      - alert: SipherdSpendingAlert
+        expr: max by (account, source) (sipherd_spending_alert) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.account }} has reached its spending cap or calls unusually, from {{ $labels.source }}. Run `sipherd ctl warnings`."
       - alert: SipherdGatewayDown
         expr: sipherd_gateway_up == 0 and sipherd_gateway_enabled == 1
         for: 1m

@@ -83,6 +83,7 @@ def _collect() -> Iterator[Metric]:
         collect_health_check_inputs=MagicMock(),
         orjson=MagicMock(loads=lambda _: row),
         read_private_memory_stats=lambda _: row,
+        read_spending_alerts=lambda _: [MagicMock()],
         unique_gateway_entries=lambda _: [gateway],
     ):
         yield from metrics.NodePrometheusCollector(child).collect()

@@ -30,6 +30,7 @@ from proxy.errors import TableError
 from proxy.features.auth.address_groups import AddressRow
 from proxy.features.lookups.http_lookup import HttpResult
 from proxy.features.lookups.sql_query import SqlChange
+from proxy.features.spending.budget import Budget
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.tasks.task import Task, TaskError
 from proxy.gateways.routes import Routes
@@ -46,6 +47,7 @@ __all__ = [
     "Address",
     "AddressRow",
     "Branch",
+    "Budget",
     "Dialog",
     "Event",
     "Gateway",

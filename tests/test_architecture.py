@@ -53,6 +53,7 @@ FEATURES = (
     "new_bindings",
     "blf",
     "media",
+    "spending",
     "gateways",
     "caller_id",
     "pbx_accounts",
@@ -111,6 +112,8 @@ SUPERVISOR = (
 EXCEPTIONS = {
     ("proxy.features.recording.metadata", "datetime"): "it formats the call's times, and reads no clock",
     ("proxy.api.public.server", "datetime"): "`now()` converts the worker's time, and reads no clock",
+    ("proxy.features.spending.budget", "datetime"): "it names a time zone, and reads no clock",
+    ("proxy.features.spending.admission", "datetime"): "it converts the worker's time, and reads no clock",
     ("proxy.storage.schema", "sqlalchemy"): (
         "tables and statements are data that SQLAlchemy turns into text; what reaches a database, "
         "engines and drivers, is in workers/storage alone"

@@ -1,5 +1,6 @@
 cimport cython
 
+from proxy.dialog.timers.renewal_time cimport read_renewal_time
 from proxy.dialog.encoding.record cimport (
     end_all_legs, find_leg_offset, mutable_copy_with_added_leg, read_leg_field,
     read_dialog_string,
@@ -88,6 +89,8 @@ cpdef bint is_bye_successful(int status) except -1
     p="unsigned char *", flags="unsigned int", due_at="long long", answered_at="long long",
     interval="long long",
 )
+cdef _schedule_timers_of_flags(bytearray mutable_record, DialogStore store)
+@cython.locals(p="unsigned char *", renewal_time="long long")
 cpdef schedule_next_dialog_timer(bytearray mutable_record, DialogStore store)
 @cython.locals(p="const unsigned char *")
 cdef bint _bye_implies_missed_2xx(

@@ -78,6 +78,7 @@ from proxy.dialog.timers.deadlines import (
     next_dialog_timer_deadline,
 )
 from proxy.dialog.timers.intervals import ACK_TIMEOUT_S, BYE_RECHECK_INTERVAL_S
+from proxy.dialog.timers.renewal_time import read_renewal_time
 from proxy.dialog.view import DialogView
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_DIALOG_SDP_BYTES, MAX_DIALOG_URI_BYTES
 from proxy.sip.message import Message
@@ -335,6 +336,14 @@ def schedule_next_dialog_timer(mutable_record: bytearray, store: DialogStore) ->
     if the dialog must be ended because a CANCEL has crossed its 2xx. The record is changed in
     place.
     """
+    _schedule_timers_of_flags(mutable_record, store)
+    p = mutable_record
+    renewal_time = read_renewal_time(immutable_copy(mutable_record))
+    if 0 < renewal_time < get_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET):
+        put_u32(p, NEXT_TIMER_CHECK_AT_S_OFFSET, renewal_time)
+
+
+def _schedule_timers_of_flags(mutable_record: bytearray, store: DialogStore) -> None:
     p = mutable_record
     flags = get_u32(p, FLAGS_OFFSET) & FLAGS_NEEDING_CHECK_BEFORE_EXPIRY
     if not flags:

@@ -306,3 +306,27 @@ TOO_MANY_WRONG_PASSWORDS: Final = _declare(
     "the sender has tried too many wrong passwords, so this one was not checked",
     "Correct the password in the phone. It is checked again within 30 seconds.",
 )
+
+# The telephone service
+SPENDING_CAP: Final = _declare(
+    b"spending_cap",
+    "a spending cap was reached",
+    "If the customer has not made these calls, run `sipherd user suspend --end-calls` and change the password. "
+    "Otherwise raise `daily_cents` or `tenant_daily_cents`, or run `sipherd ctl spending_reset`.",
+)
+PRICE_LIMIT: Final = _declare(
+    b"price_limit",
+    "every carrier's price is above the user's maximum",
+    "`sipherd explain` shows the prices. If the user may pay them, raise `max_cents_per_minute`.",
+)
+BARRED_NUMBER: Final = _declare(
+    b"barred_number",
+    "the user may not call this class of numbers",
+    "Remove the class from the user's or the tenant's `barred`, or add an expensive class to `allowed`.",
+)
+INVALID_NUMBER: Final = _declare(
+    b"invalid_number",
+    "the dialled number is invalid or unassigned",
+    "`sipherd explain` shows how it was read. A number in `[service] numbers` needs a user.",
+)
+BLOCKED_CALLER: Final = _declare(b"blocked_caller", "the callee blocks this caller, or all anonymous ones")

@@ -64,6 +64,7 @@ class EventKind(IntEnum):
     ABANDONED = 12  # a registration or call that ended at the digest challenge
     UNREADABLE = 13  # a failed handshake or a malformed request; `user` is the source address
     EMERGENCY_CALL = 14  # it has begun; this is only for the webhook and the policy, and `account` is the user's number
+    SPENDING_ALERT = 15  # only for the webhook and the policy; `phrase` is the reason
 
 
 class EventCategory(IntEnum):

@@ -16,6 +16,7 @@ EVENT_NAMES: Final = (
     *CALL_EVENT_NAMES,
     *("gateway_down", "gateway_up", "banned", "node_lost", "node_back"),
     "emergency_call",
+    "spending_alert",
 )
 POLICY_EVENT_MESSAGE_TYPE: Final = 47  # the `InternalMessage` that takes an event to a worker
 # A word in the table of periodic jobs; no job can have this name. The bits of the events lie above

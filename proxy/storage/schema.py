@@ -20,6 +20,7 @@ from sqlalchemy import (
     Integer,
     LargeBinary,
     MetaData,
+    Numeric,
     SmallInteger,
     String,
     Table,
@@ -387,6 +388,8 @@ INVOICE_COLUMN_TYPES: Final[dict[str, Any]] = {
     "called_user": String(255),
     "forwards": Text(),
     "billed_to": String(255),
+    "cost": Numeric(20, 6),
+    "cost_estimated": SmallInteger(),
 }
 
 

@@ -9,7 +9,8 @@ from urllib.parse import quote
 import sipherd
 
 PROFILE: Final = "caller"  # counts the calls to carriers by payer
-TABLE: Final = "spent"  # today's spending, and who has called an emergency number
+EMERGENCY_PROFILE: Final = "emergency_caller"
+TABLE: Final = "spent"  # the server's spending totals, and who has called an emergency number
 _TELEVOTING: Final = "+49137"  # shared-cost for the library, but each call is charged like a premium one
 _UK_SERVICE_NUMBERS: Final = "+4484"  # premium for the library, but ordinary businesses have them
 

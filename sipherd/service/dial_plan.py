@@ -96,13 +96,13 @@ class Service(IncomingCalls, StarCodes):
         if number and callee and callee.name != PORTED_OUT:
             await self._deliver(request, caller, callee, number.digits, is_extension=False)
         elif number is None or request.method != "INVITE":
-            request.reply(404)
+            request.reply(404, cause="invalid_number")
         elif caller and (callee or not number.digits.startswith(self.settings.numbers)):
             await self.call_carrier(request, caller, number)
         elif callers := self.find_emergency_callers(request, None, number.digits):  # a main number that no user has
             await self.ring_for_callback(request, None, callers)
         else:
-            request.reply(404)  # only calls of our users go to a carrier
+            request.reply(404, cause="invalid_number")  # only calls of our users go to a carrier
 
     async def _deliver(
         self, request: sipherd.Request, caller: sipherd.User | None, callee: sipherd.User, name: str, is_extension: bool

@@ -7,7 +7,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 import sipherd
-from sipherd.service.base import PROFILE, TABLE, ServiceBase
+from sipherd.service.base import EMERGENCY_PROFILE, TABLE, ServiceBase
 
 _CALLBACK_SECONDS: Final = 1_800
 _LONGEST_CALL_SECONDS: Final = 43_200
@@ -26,14 +26,14 @@ class EmergencyCalls(ServiceBase):
             number = number[1:]
         prefix = self.settings.emergency_prefixes.get(caller.settings.location, "")
         request.uri = f"sip:{prefix}{number}@{caller.domain}"
-        request.join_profile(PROFILE, caller.aor)  # so that its end is reported
+        request.join_profile(EMERGENCY_PROFILE, caller.aor)  # so that its end is reported
         _start_callback_period(request, caller)
         if not (self.has_gateways(request, "emergency") and (await request.relay_to("emergency")).ok):
             await request.relay_to("carriers")
 
     def renew_callback_period(self, server: sipherd.Server, cdr: Mapping[str, Any]) -> None:
         """Start the period again at the end of an emergency call, which may have lasted longer than that."""
-        if "price" not in cdr["variables"] and (names := server.table(TABLE).get(f"emergency call {cdr['call_id']}")):
+        if names := server.table(TABLE).get(f"emergency call {cdr['call_id']}"):
             _note_caller(server.table(TABLE), str(names).split(" "))
 
     def find_emergency_callers(self, request: sipherd.Request, callee: sipherd.User | None, dialled: str) -> list[str]:

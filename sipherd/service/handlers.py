@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 import sipherd
-from sipherd.service.base import PROFILE
+from sipherd.service.base import EMERGENCY_PROFILE
 from sipherd.service.dial_plan import Service
 from sipherd.service.user_settings import configure_model
 
@@ -33,9 +33,8 @@ def install(service_class: AnyService) -> AnyService:
     async def notify(request: sipherd.Request) -> None:
         await service.notify(request)
 
-    @sipherd.on_event("call_ended", profile=PROFILE)
-    async def on_paid_call_ended(server: sipherd.Server, event: sipherd.Event) -> None:
-        service.add_to_spending(server, event.data)
+    @sipherd.on_event("call_ended", profile=EMERGENCY_PROFILE)
+    async def on_emergency_call_ended(server: sipherd.Server, event: sipherd.Event) -> None:
         service.renew_callback_period(server, event.data)
 
     return service_class

@@ -39,11 +39,11 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
         if callers or (is_call and self.is_marked_as_callback(request)):
             await self.ring_for_callback(request, callee, callers)
         elif settings.blocked_callers and await self.is_blocked(request, callee):
-            request.reply(603)
+            request.reply(603, cause="blocked_caller")
         elif not is_call:
             await request.relay(await request.lookup_number(number_format=settings.number_format))
         elif settings.reject_anonymous and request.is_anonymous:
-            request.reply(433)
+            request.reply(433, cause="blocked_caller")
         elif settings.forward_always and read_target(callee, "forward_always"):
             await self.divert(request, callee, "unconditional")
         elif settings.do_not_disturb:

@@ -21,24 +21,19 @@ class OutgoingCalls(Spending):
 
     async def call_carrier(self, request: sipherd.Request, payer: sipherd.User, number: sipherd.Number) -> None:
         """Send a call to a carrier. `payer` is the caller, or the user who forwards or transfers the call."""
-        price = self.find_price(number)
-        minutes = self.count_minutes_left(request, payer, price) if price else 0
         limit = payer.settings.call_limit
         if number.is_emergency or number.digits.startswith(self._emergency_routes):  # no forward may reach a centre
-            request.reply(404)
+            request.reply(404, cause="invalid_number")
         elif not number.is_essential and self.is_barred(payer, number):
-            request.reply(403, "Number barred")
-        elif price and not minutes:
-            request.reply(403, "Spending cap reached")
+            request.reply(403, "Number barred", cause="barred_number")
         elif not request.join_profile(PROFILE, payer.aor, limit=limit + 1 if number.is_essential else limit):
             request.reply(486, "Too many calls")
         else:
-            if price:
-                self.start_charging(request, price, minutes)
             request.change_uri(user=number.digits)
             if request.to_uri.user != number.digits and not request.transferred_by:  # a forward keeps the first callee
                 request.change_to(user=number.digits)
-            await request.relay_to(self.select_carriers(request, payer, number))
+            carriers = self.select_carriers(request, payer, number)
+            await request.relay_to(carriers, budget=self.find_budget(payer, number))
 
     def is_barred(self, payer: sipherd.User, number: sipherd.Number) -> bool:
         """Return True if one of a number's classes is barred, or is expensive and not allowed by name."""

@@ -1,13 +1,12 @@
-"""The daily spending cap, which limits what a stolen password can cost. It is not a bill."""
+"""The prices by class, and the caps that limit what a stolen password can cost."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import sipherd
-from sipherd.service.base import PROFILE, TABLE, ServiceBase
+from sipherd.service.base import ServiceBase
+from sipherd.service.user_settings import UserSettings
 
 _CENTS_PER_MINUTE: Final[dict[sipherd.NumberClass, int]] = {
     "national": 1,
@@ -20,39 +19,27 @@ _CENTS_PER_MINUTE: Final[dict[sipherd.NumberClass, int]] = {
     "unknown": 200,
     "satellite": 800,
 }
-# Timeouts are checked once a second, and a late BYE must not start another minute.
-_HANG_UP_MARGIN_S: Final = 3
+_MAX_CENTS_PER_MINUTE: Final = 100
 
 
 class Spending(ServiceBase):
-    """Prices calls by the classes of their numbers, and counts what each user has spent today."""
+    """The steps that decide what a call may cost."""
 
     def __init__(self, settings: sipherd.ServiceSettings) -> None:
         super().__init__(settings)
         self._cents_per_minute = _CENTS_PER_MINUTE | settings.cents_per_minute
 
     def find_price(self, number: sipherd.Number) -> int:
-        """Return the price of a call in cents per minute: the highest of the number's classes."""
-        return 0 if number.is_free else max([self._cents_per_minute[name] for name in number.classes])
+        """Return the cents per minute at a carrier without a rate deck: the highest of the number's classes."""
+        return max([self._cents_per_minute[name] for name in number.classes])
 
-    def count_minutes_left(self, server: sipherd.Server, payer: sipherd.User, price: int) -> int:
-        """Return for how many minutes at a price, which is not 0, the rest of a user's cap pays."""
-        spent = int(server.table(TABLE).get(self._spending_key(server, payer.aor), 0))
-        cap: int = payer.settings.daily_cents
-        return max(cap - spent, 0) // price
-
-    def start_charging(self, request: sipherd.Request, price: int, minutes: int) -> None:
-        """Store a call's price for its CDR, and end the call before it exceeds these minutes."""
-        if dialog := request.dialog:
-            dialog.set_variable("price", str(price))
-            if (seconds := 60 * minutes - _HANG_UP_MARGIN_S) < dialog.timeout:
-                dialog.set_timeout(seconds)
-
-    def add_to_spending(self, server: sipherd.Server, cdr: Mapping[str, Any]) -> None:
-        """Add the price of a call that has ended to what its payer has spent today."""
-        cents = math.ceil(cdr["duration"] / 60) * int(cdr["variables"].get("price", 0))
-        if cents and [PROFILE, cdr["billed_to"]] in cdr["profiles"]:
-            server.table(TABLE).increment(self._spending_key(server, cdr["billed_to"]), cents)
-
-    def _spending_key(self, server: sipherd.Server, aor: str) -> str:
-        return f"{server.now(self.zone).date().isoformat()} {aor}"
+    def find_budget(self, payer: sipherd.User, number: sipherd.Number) -> sipherd.Budget | None:
+        """Return the caps of a call; None for a free number, which always passes."""
+        if number.is_free:
+            return None
+        settings: UserSettings = payer.settings
+        price, limit = self.find_price(number), settings.max_cents_per_minute
+        if limit is None:  # the default must not bar an expensive class that the user is allowed
+            limit = max(_MAX_CENTS_PER_MINUTE, price)
+        tenant_cap = settings.tenant_daily_cents
+        return sipherd.Budget(payer.aor, settings.daily_cents, price, tenant_cap, limit, number.region, self.zone)

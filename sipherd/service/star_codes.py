@@ -55,7 +55,7 @@ class StarCodes(OutgoingCalls):
         """Change the setting that a code stands for, and let the voicemail server confirm that."""
         change = None if request.transferred_by else read_star_code(dialled, home)  # a forwarded caller is not the user
         if change is None:
-            request.reply(404)
+            request.reply(404, cause="invalid_number")
             return
         name, value = change
         try:
@@ -66,7 +66,7 @@ class StarCodes(OutgoingCalls):
                     return
             await user.change(**{name: value})
         except ValueError:
-            request.reply(484)
+            request.reply(484, cause="invalid_number")
             return
         request.change_uri(user="saved")
         if not (self.has_gateways(request, "voicemail") and (await request.relay_to("voicemail")).ok):

@@ -81,6 +81,8 @@ class UserSettings(BaseModel, frozen=True):
     calls_per_second: int = Field(0, ge=0)
     number_format: Literal["", "plus", "digits", "national"] = ""
     daily_cents: int = Field(2000, ge=0)
+    tenant_daily_cents: int | None = Field(None, ge=0)
+    max_cents_per_minute: int | None = Field(None, ge=0)
     location: str = ""
 
     @field_validator(

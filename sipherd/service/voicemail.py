@@ -31,8 +31,6 @@ class Voicemail(ServiceBase):
             return
         request.change_uri(user=quote(callee.name, safe="+"))
         request.headers.add("Diversion", f"<{build_uri(callee.aor)}>;reason={reason};counter=1")
-        if dialog := request.dialog:
-            dialog.set_variable("price", None)  # that of a failed forward
         await request.relay_to("voicemail")
 
     async def call_own_mailbox(self, request: sipherd.Request, user: sipherd.User) -> None:

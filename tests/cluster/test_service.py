@@ -5,9 +5,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from contextlib import ExitStack, closing
-from datetime import datetime
 from urllib.parse import quote
-from zoneinfo import ZoneInfo
 
 from loadtests.machine.namespaces import PHONES_IP, VIRTUAL_IP
 from loadtests.nodes.cdr_file import read_cdr_file
@@ -103,15 +101,16 @@ def forward_by_star_code(provider):
 
 
 def reach_the_spending_cap(provider):
-    show, reset = re.findall(r"(?m)^    (sipherd ctl table_.*)", PAGE)
-    key = f"{datetime.now(ZoneInfo('Europe/Berlin')).date()} {BOB}@example.com"
-    show, reset = (re.sub("'.*'", f"'{key}'", command) for command in (show, reset))
-    wait_for(lambda: key in provider.pair.standby.sipherd("sipherd ctl table_list spent"))
+    commands = re.findall(r"(?m)^    (sipherd ctl spending_\w+) ", (PROJECT_ROOT / "docs/spending.md").read_text())
+    show, reset = (f"{command} {BOB}@example.com" for command in commands)
+    wait_for(lambda: '"spent": "0.05"' in provider.pair.standby.sipherd(show))
     provider.set(BOB, "daily_cents=9")
     assert reason_of(provider.reach("box", provider.alice, BOB)) == (BOB, "unconditional")
     assert provider.rejection(provider.bob, MOBILE) == "403 Spending cap reached"
-    assert [re.search(r'"value": (\d+)', node.sipherd(show))[1] for node in provider.pair.nodes] == ["5", "5"]
+    warning = f"{BOB}@example.com has reached its spending cap of 0.09"
+    wait_for(lambda: all(warning in node.sipherd("sipherd ctl warnings") for node in provider.pair.nodes))
     provider.pair.standby.sipherd(reset)
+    wait_for(lambda: all(warning not in node.sipherd("sipherd ctl warnings") for node in provider.pair.nodes))
     provider.reach("south", provider.alice, BOB)
     provider.set(BOB, "daily_cents=")
     provider.reach("box", provider.bob, "#21#")

@@ -35,6 +35,7 @@ certificates                                     1
 certificate_days_left                            14    13    CertificateExpiring
 certificate_days_left                            14    0     CertificateExpiring CertificateExpired
 warnings                                         0     1     NeedsAttention
+spending_alert{account="a@b",source="192.0.2.1"} 0     1     SpendingAlert
 gateway_enabled{gateway="north"}                 1
 gateway_up{gateway="north"}                      1     0     GatewayDown
 gateway_enabled{gateway="south"}                 0

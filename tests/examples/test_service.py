@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proxy.dialog.encoding.decoded import decode_dialog_record
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import credentials
+from tests.support.features.billed_provider import BilledProvider
 from tests.support.features.provider_kit import (
     ALICE,
     BOB,
@@ -30,7 +30,7 @@ from tests.support.features.provider_kit import (
 
 @pytest.fixture
 def provider(tmp_path):
-    yield (kit := Provider(tmp_path))
+    yield (kit := BilledProvider(tmp_path))
     assert kit.count("sipherd:policy_errors") == 0
 
 
@@ -187,9 +187,9 @@ def test_refused_forward_goes_to_voicemail(provider, setting, refusal):
 def test_voicemail_after_a_failed_forward_is_neither_limited_nor_charged(provider):
     provider.set(BOB, daily_cents=5, call_limit=1)
     voicemail = provider.answer(start_forwarded_call(provider, "forward_always"), 486)[-1]
-    provider.talk(voicemail, 600)
-    (record,) = (decode_dialog_record(*row) for row in provider.world.worker.dialog_tracker.store.table.scan(0, 99)[0])
-    assert (where(voicemail), record.lifetime_s) == (f"box {BOB}", 43_200)
+    call = provider.connect(voicemail)
+    provider.run(600)
+    assert (where(voicemail), call.ended_at, "cost" in provider.cdr(voicemail)) == (f"box {BOB}", None, False)
     assert where(provider.dial(MOBILE, BOB)) == f"south {MOBILE}"
 
 
@@ -334,23 +334,9 @@ def test_no_spelling_reaches_a_premium_number(provider, dialled):
     assert where(provider.dial(f"sip:{dialled}@example.com")) in (403, 404)
 
 
-def test_spending_cap_ends_a_call_and_rejects_the_next_until_midnight(provider):
-    provider.set_time("2027-01-04T22:00")
-    provider.set(ALICE, daily_cents=16)
-    provider.talk(provider.dial(MOBILE), 61)
-    invite = provider.dial(MOBILE)
-    rows = provider.world.worker.dialog_tracker.store.table.scan(0, 99)[0]
-    assert sorted(decode_dialog_record(*row).lifetime_s for row in rows) == [57, 177]
-    provider.talk(invite, 60)
-    assert provider.dial(MOBILE).line == "403 Spending cap reached"
-    assert [where(provider.dial(number)) for number in (BOB, "112")] == [BOB, "north 112"]
-    assert where(provider.dial(MOBILE, BOB)) == f"south {MOBILE}"
-    provider.set_time("2027-01-04T23:00")
-    assert provider.dial(MOBILE).line == "486 Too many calls", "the cap is lifted, and both calls are still up"
-
-
 def test_forwarded_call_counts_against_the_cap_of_the_forwarding_user(provider):
-    provider.talk(start_forwarded_call(provider, "forward_always", caller=ALICE), 400 * 60)
+    provider.set(BOB, daily_cents=10)
+    provider.talk(start_forwarded_call(provider, "forward_always", caller=ALICE), 120)
     assert [where(provider.dial(LANDLINE, user)) for user in (BOB, ALICE)] == [403, f"north {LANDLINE}"]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.features.billed_provider import BilledProvider
 from tests.support.features.provider_kit import (
     ALICE,
     BOB,
@@ -14,7 +15,6 @@ from tests.support.features.provider_kit import (
     OFFLINE,
     PREMIUM,
     STRANGER,
-    Provider,
     aor,
     where,
 )
@@ -25,7 +25,7 @@ AT_CARRIER = f"south {MOBILE}"
 
 @pytest.fixture
 def provider(tmp_path):
-    yield (kit := Provider(tmp_path))
+    yield (kit := BilledProvider(tmp_path))
     assert kit.count("sipherd:policy_errors") == 0
 
 

@@ -117,7 +117,8 @@ def test_copy_of_the_released_policy_keeps_working(tmp_path):
     dialled = [where(provider.dial(number)) for number in ("555101", "040123456", PREMIUM, "110", "555199")]
     assert dialled == [BOB, f"north {LANDLINE}", 403, "north 110", 404]
     assert where(provider.dial("*21*015112345678#", BOB)) == "box saved"
-    provider.talk(invite := provider.call_in(), 400 * 60)
+    provider.answer(invite := provider.call_in(), 200)
+    provider.event("call_ended", **provider.cdr(invite) | {"duration": 400 * 60})
     assert (where(invite), provider.cdr(invite)["billed_to"]) == (f"south {MOBILE}", f"{BOB}@example.com")
     assert [provider.dial(LANDLINE, BOB).line, where(provider.dial("*97", ALICE))] == [
         "403 Spending cap reached",

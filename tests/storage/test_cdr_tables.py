@@ -50,6 +50,16 @@ def test_table_object_is_reused_until_a_column_changes(engine: Engine) -> None:
         assert "caller" in writer._reflect_table(connection, "acc").columns
 
 
+def test_cost_is_a_number_that_sql_can_add(engine: Engine) -> None:
+    plain = {"did": "1.1.1", "call_id": "c", "caller_tag": "a", "callee_tag": "b", "code": 200, "variables": {}}
+    plain |= {"start": 1.7e9, "answer": 1.7e9, "end": 1.7e9 + 5, "duration": 5}
+    cdrs = [plain | {"cost": "1234.000001"}, plain | {"cost": "0.10", "cost_estimated": True}, plain]
+    with engine.begin() as connection:
+        CdrInserter().insert(connection, cdrs, DuplicateCheck.NONE)
+        total, estimates = connection.execute(text("SELECT SUM(cost), SUM(cost_estimated) FROM acc")).one()
+    assert (f"{total:.6f}", estimates) == ("1234.100001", 1)
+
+
 def test_invoice_fields_reach_new_and_upgraded_tables_and_old_ones_keep_working(url: str, engine: Engine) -> None:
     forwards = [{"user": "bob@example.com", "target": "+4915", "reason": "busy"}]
     invoice = {"dialled": "+4915", "caller_id": "+4930", "withheld": True, "called_user": "bob@example.com"}

@@ -63,6 +63,7 @@ from workers.control.task_metrics import collect_task_metrics
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM, STATUS_KEY_FOR_HOMES
+from workers.runtime.spending import read_spending_alerts
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import PROC_NET_UDP_FILES, format_proc_net_address, is_local_address, read_proc_file
 from workers.system.version import VERSION
@@ -353,6 +354,11 @@ class NodePrometheusCollector(Collector):
         yield from _latency_histograms(self._process_context.tables.process_table)
         yield collect_kernel_drops(self._process_context.config.listen.udp)
         yield from self._health_metrics()
+        yield _build_gauge(
+            "spending_alert",
+            "1 for each account that has reached its spending cap or differs from its own past, for a day.",
+            [({"account": x.account, "source": x.source}, 1) for x in read_spending_alerts(self._process_context)],
+        )
         yield from self._process_metrics()
         yield from self._table_metrics()
         yield from self._worker_metrics()

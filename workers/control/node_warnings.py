@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +23,7 @@ from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_ent
 from workers.runtime.health_problems import STATUS_KEY_FOR_HOMES
 from workers.runtime.media_relays import build_media_relay_sets, iter_media_relays
 from workers.runtime.reload_outcome import ReloadOutcome
+from workers.runtime.spending import read_spending_alerts
 from workers.runtime.user_directory import open_directory_records
 from workers.system.clocks import wall_ms
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
@@ -138,6 +140,14 @@ def cdr_copy_warnings(context: ChildProcessContext) -> Iterator[str]:
         yield f"the space for CDRs is running out: {CDR_STATUS_ADVICE}"
     if context.tables.process_table.counter_total(CDR_COPY_GAPS):
         yield f"the CDR copies have a gap: {CDR_STATUS_ADVICE}"
+
+
+def spending_warnings(context: ChildProcessContext) -> Iterator[str]:
+    """Yield a warning for each account that has a spending alert."""
+    for alert in read_spending_alerts(context):
+        remedy = "if the customer has not made these calls, suspend the account and change its password"
+        reset = f"sipherd ctl spending_reset {shlex.quote(alert.account)}"
+        yield f"{alert.describe()}: {remedy}; `{reset}` ends this warning and renews the cap"
 
 
 def failover_warnings(context: ChildProcessContext) -> list[str]:

@@ -23,6 +23,7 @@ from workers.control.node_warnings import (
     media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
+    spending_warnings,
 )
 from workers.policy.policy_script import run_script
 from workers.runtime.gateways import GatewayDefinitionSource
@@ -67,7 +68,10 @@ class WarningMonitor:
 
     @property
     def warnings(self) -> list[str]:
-        """The warnings of the latest check."""
+        """The spending alerts, which have their own log line and metric, and the warnings of the latest check."""
+        return [*spending_warnings(self._context), *self._list_problems()]
+
+    def _list_problems(self) -> list[str]:
         policy_warnings = self._policy_warnings if self._is_policy_checked else []
         node_warnings = [*failover_warnings(self._context), *cdr_copy_warnings(self._context), *self._node_warnings]
         return without_ignored(self._context.config, node_warnings + self._certificate_warnings + policy_warnings)
@@ -154,7 +158,7 @@ class WarningMonitor:
         return orjson.dumps(_collect(find_policy_warnings(config, script)))
 
     def _publish(self, now: float) -> None:
-        context, current = self._context, self.warnings
+        context, current = self._context, self._list_problems()
         for text in self._logged_at.keys() - {*current, *self._policy_warnings}:
             del self._logged_at[text]
             context.log.notice("warning cleared", problem=text)

@@ -41,6 +41,6 @@ class TableSettings(SettingsSection):
     no write raises an exception. Set this if any sender can make the policy add keys.
     """
 
-    def compute_capacity(self, location_capacity: int) -> int:
+    def compute_capacity(self, location_capacity: int, records_per_aor: int = _RECORDS_PER_AOR) -> int:
         """Return the table's capacity on a node with this `[location] capacity`."""
-        return self.capacity or min(_RECORDS_PER_AOR * location_capacity, _MAX_CAPACITY)
+        return self.capacity or min(records_per_aor * location_capacity, _MAX_CAPACITY)

@@ -24,9 +24,9 @@ from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings, TaskSettings
 from workers.settings.script_tables import TableName, TableSettings
 from workers.settings.service import (
-    SERVICE_CDR_VARIABLE,
     SERVICE_POLICY,
-    SERVICE_PROFILE,
+    SERVICE_PROFILES,
+    SERVICE_RECORDS_PER_AOR,
     SERVICE_TABLE,
     SERVICE_TABLE_SECONDS,
     ServiceSettings,
@@ -130,11 +130,11 @@ class Config(SettingsSection):
             self._apply_default("routing", "script", SERVICE_POLICY)
         if "enabled" not in self.auth.model_fields_set:
             self._apply_default("auth", "enabled", True)
-        for name, needed in (("profiles", SERVICE_PROFILE), ("cdr_variables", SERVICE_CDR_VARIABLE)):
-            self._apply_default("dialog", name, tuple(dict.fromkeys((*getattr(self.dialog, name), needed))))
+        self._apply_default("dialog", "profiles", tuple(dict.fromkeys((*self.dialog.profiles, *SERVICE_PROFILES))))
         table = self.tables.get(SERVICE_TABLE, TableSettings())
-        lifetime = {"seconds": table.seconds or SERVICE_TABLE_SECONDS}
-        vars(self)["tables"] = self.tables | {SERVICE_TABLE: table.model_copy(update=lifetime)}
+        capacity = table.compute_capacity(self.location.capacity, SERVICE_RECORDS_PER_AOR)
+        defaults = {"seconds": table.seconds or SERVICE_TABLE_SECONDS, "capacity": capacity}
+        vars(self)["tables"] = self.tables | {SERVICE_TABLE: table.model_copy(update=defaults)}
         return self
 
     @model_validator(mode="after")

@@ -19,11 +19,11 @@ from workers.settings.declaration import RELOADABLE
 from workers.settings.value_types import SettingsSection, WholeNumber
 
 SERVICE_POLICY: Final = Path(__file__).resolve().parents[2] / "sipherd" / "service" / "policy.py"
-# What the service needs in other sections. These are the names that release 1.4's tutorial has stored.
-SERVICE_PROFILE: Final = "caller"
-SERVICE_CDR_VARIABLE: Final = "price"
+# What the service needs in other sections. Release 1.4's tutorial has stored the same names.
+SERVICE_PROFILES: Final = ("caller", "emergency_caller")
 SERVICE_TABLE: Final = "spent"
 SERVICE_TABLE_SECONDS: Final = 90_000
+SERVICE_RECORDS_PER_AOR: Final = 3  # two totals, and the habits
 _MIN_OWN_PREFIX_DIGITS: Final = 5  # more than a country code and a city's area code, such as +1312
 _WINTER_AND_SUMMER: Final = (datetime(2030, 1, 15, tzinfo=UTC), datetime(2030, 7, 15, tzinfo=UTC))
 
@@ -93,8 +93,8 @@ class ServiceSettings(SettingsSection):
     time_zone: Annotated[
         StrictStr, AfterValidator(_validate_time_zone), Field(examples=["America/Chicago"]), RELOADABLE
     ] = ""
-    """The zone in which the spending cap's day begins, and the default for opening hours. Empty: that of the country.
-    If it has several, the day begins at midnight UTC, and opening hours need the user's or the tenant's `time_zone`.
+    """The zone of the spending caps' midnight, and the default for opening hours. Empty: that of the country.
+    If it has several, the caps follow UTC, and opening hours need the user's or the tenant's `time_zone`.
     """
 
     defaults: Annotated[dict[str, Any], Field(examples=[{"call_limit": 4}]), RELOADABLE] = Field(default_factory=dict)
@@ -103,7 +103,7 @@ class ServiceSettings(SettingsSection):
     cents_per_minute: Annotated[
         dict[NumberClass, Annotated[WholeNumber, Field(ge=0)]], Field(examples=[{"mobile": 2}]), RELOADABLE
     ] = Field(default_factory=dict)
-    """The prices that count against the spending cap, for the classes of numbers whose default does not suit you."""
+    """The prices at a carrier without a rate deck, for the classes of numbers whose default does not suit you."""
 
     premium: Annotated[tuple[_Prefix, ...], Field(examples=[["+44844"]]), RELOADABLE] = ()
     """Further prefixes whose numbers are in the class `premium`."""

@@ -25,6 +25,7 @@ EventName = Literal[
     "node_lost",
     "node_back",
     "emergency_call",
+    "spending_alert",
 ]
 # When each event is sent, and the fields of its `data`, for docs/webhook.md.
 EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
@@ -55,6 +56,11 @@ EVENT_DESCRIPTIONS: Final[dict[EventName, tuple[str, str]]] = {
     "emergency_call": (
         "A user has dialled an emergency number. It is sent within a second, whether or not the call is answered",
         "`aor`, the dialled `number`, the user's `public_number` or else the name, `source`, `call_id`",
+    ),
+    "spending_alert": (
+        "An account reaches its spending cap, or differs from its own past. [Each incident](spending.md#alerts) is "
+        "sent once, by one node",
+        "`account`, `reason`, a sentence in `text`, and the call's `source` address, `number` and `call_id`",
     ),
 }
 WEBHOOK_EVENT_NAMES: Final[tuple[EventName, ...]] = tuple(EVENT_DESCRIPTIONS)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from decimal import Decimal
 from itertools import groupby
 from typing import Any
 
 import orjson
-from sqlalchemy import Column, Connection, Integer, MetaData, Table, insert, inspect
+from sqlalchemy import Column, Connection, Integer, MetaData, Numeric, Table, insert, inspect
 
 from proxy.constants import reason_phrase
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
@@ -47,6 +48,8 @@ def _cdr_to_row(cdr: CdrFields, table: Table, format_time: Callable[[int], str],
                 value = orjson.dumps(value).decode()
             if isinstance(value, bool) and isinstance(column.type, Integer):  # PostgreSQL does not convert it
                 value = int(value)
+            if column.name == "cost" and "cost" in cdr and isinstance(column.type, Numeric):
+                value = Decimal(value)
             if ascii_only and isinstance(value, str):
                 value = value.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
             width = getattr(column.type, "length", None)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from proxy.dialog.billing.reservation import bring_renewal_forward
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.header import read_answered_ms
 from proxy.dialog.encoding.layout import FLAG_END_REQUESTED
@@ -51,8 +52,9 @@ def _reschedule(call: Dialog) -> bool:
     store, previous = call.store, call.next_check_at
     if not call.is_live or call.has_flag(FLAG_END_REQUESTED):
         return False
+    has_renewal = bring_renewal_forward(call, store.wall)
     if call.state <= DialogState.EARLY:
         call.next_check_at = store.wall + store.rules.setup_timeout_s
     else:
         call.next_check_at = min(previous, next_dialog_timer_deadline(call, store.wall, store.rules.timer_settings))
-    return call.next_check_at != previous
+    return has_renewal or call.next_check_at != previous

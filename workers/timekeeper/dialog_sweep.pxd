@@ -6,6 +6,7 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.timers.removal cimport finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.timers.sweep cimport DialogSweep
+from proxy.features.spending.settlement cimport settle_call
 from proxy.shm.shards cimport CallIdToWorkerMap
 from proxy.sip.scanner cimport hash_call_id
 
@@ -14,7 +15,7 @@ cdef unsigned int _URGENT_FLAGS
 
 cdef class DialogExpirySweep(DialogSweep):
     cdef object _event_history_writer, _process_context, _log, _cdr_file, _timer_messages
-    cdef object _routine_messages
+    cdef object _routine_messages, _spending_table
     cdef list _routine_dialogs
     cdef DialogStore _dialog_store
     cdef tuple _cdr_variables
@@ -29,4 +30,7 @@ cdef class DialogExpirySweep(DialogSweep):
     cpdef clean_up_ended_dialog(self, Dialog dialog)
     @cython.locals(dialog=Dialog, lines=list)
     cdef bint _finalize_dialogs(self, list ended) except -1
+    cdef _settle(self, Dialog dialog)
     cdef bytes _format_cdr(self, Dialog dialog)
+
+cdef bint _has_charges(Dialog dialog) except -1

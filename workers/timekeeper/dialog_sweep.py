@@ -24,15 +24,20 @@ from proxy.dialog.encoding.layout import (
     FLAG_GATEWAY_BYE_PENDING,
     FLAG_HAS_BRIDGE_STATE,
 )
+from proxy.dialog.encoding.optional_fields import CHARGES_FIELD
 from proxy.dialog.legs.pending_byes import may_phone_reconnect
 from proxy.dialog.states import DialogState
 from proxy.dialog.timers.removal import finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.timers.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
+from proxy.errors import TableError
+from proxy.features.spending.settlement import settle_call
 from proxy.limits import counters
+from proxy.script_tables.table import ScriptTable
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch, encode_keys, worker_index_for_call
+from workers.runtime.spending import open_spending_table
 from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.history import EventHistoryWriter
 
@@ -70,6 +75,7 @@ class DialogExpirySweep(DialogSweep):
         self._cdr_retry_at = 0
         self._ended_dialogs: list[Dialog] = []
         self._queued_ended_dialog_bytes = 0
+        self._spending_table: ScriptTable | None = None
 
     def _webhook_reports_ended_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
@@ -158,11 +164,25 @@ class DialogExpirySweep(DialogSweep):
                 return False
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
-        else:  # nothing needs a CDR, so only those with unfinished cleanup are left
-            ended = [item for item in ended if not self._dialog_store.remove_dialog_if_finished(item.key)]
+        else:  # nothing needs a CDR, so only those with a cost or with unfinished cleanup are left
+            store = self._dialog_store
+            ended = [item for item in ended if _has_charges(item) or not store.remove_dialog_if_finished(item.key)]
         for dialog in ended:
-            dialog.remove()
+            if dialog.remove() and _has_charges(dialog):
+                self._settle(dialog)
         return True
+
+    def _settle(self, dialog: Dialog) -> None:
+        if self._spending_table is None:
+            self._spending_table = open_spending_table(self._process_context, self._read_wall_ms)
+        try:
+            if self._spending_table is not None:
+                settle_call(self._spending_table, dialog, self._dialog_store.wall)
+        except TableError as error:  # the call counts with what it had reserved
+            self._log.warning("cannot settle a call's cost", call_id=dialog.call_id, reason=error)
+
+    def _read_wall_ms(self) -> int:
+        return self._dialog_store.wall_ms
 
     def _format_cdr(self, dialog: Dialog) -> bytes:
         return format_cdr(dialog, self._cdr_variables)
@@ -189,3 +209,7 @@ class DialogExpirySweep(DialogSweep):
             return False
         self._dialog_store.counters.add(counters.CDR_WRITTEN, len(new_lines))
         return True
+
+
+def _has_charges(dialog: Dialog) -> bool:
+    return len(dialog.get_optional_field(CHARGES_FIELD)) > 0

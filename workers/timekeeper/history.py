@@ -187,7 +187,7 @@ class EventHistoryWriter:
         """
         if event.node == 0 and self._is_not_duplicate_rejection(event):
             self.webhook.queue_event(event)
-        if event.kind != EventKind.EMERGENCY_CALL:  # the history gets the call when it ends
+        if event.kind not in (EventKind.EMERGENCY_CALL, EventKind.SPENDING_ALERT):  # the history gets the call itself
             self._store_event(event)
 
     def _is_not_duplicate_rejection(self, event: HistoryEvent) -> bool:

@@ -79,6 +79,11 @@ NAME_AND_FIELDS_BY_EVENT_KIND: Final[dict[int, tuple[str, dict[str, str]]]] = {
         "emergency_call",
         {"aor": "user", "number": "number", "public_number": "account", "source": "source", "call_id": "call_id"},
     ),
+    EventKind.SPENDING_ALERT: (
+        "spending_alert",
+        {"account": "user", "reason": "phrase", "text": "details"}
+        | {"source": "source", "number": "number", "call_id": "call_id"},
+    ),
 }
 _CALL_STARTED_FIELDS: Final = (
     *("did", "call_id", "caller", "callee", "source", "destination", "start", "answer"),

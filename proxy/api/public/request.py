@@ -41,10 +41,11 @@ from proxy.api.public.values import (
     validate_and_encode_next_hop,
 )
 from proxy.core.policy_acks import relay_ack
+from proxy.core.policy_rejections import reply_with_cause
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.relay_future import RelayFuture
-from proxy.dialog.billing.rejection_sources import REJECTED_NO_REGISTERED_PHONE
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_POLICY, REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.access.sender_check import may_relay, may_save
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
@@ -65,8 +66,10 @@ from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.recording.operations import RecordingOptions, find_default_max_gap, record_to
 from proxy.features.redirect.call_forwarding import start_forward
 from proxy.features.redirect.parallel_forward import is_relay_running, leads_to_voicemail, make_forward_target
+from proxy.features.spending.budget import Budget
 from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
+from proxy.limits.causes import CAUSES
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.uri import parse_uri
@@ -357,7 +360,15 @@ class Request(RequestEditor):
         """True if the caller has cancelled this INVITE."""
         return self._request.cancelled
 
-    def reply(self, status: int, reason: str = "", headers: NewHeaders | None = None, body: bytes | str = b"") -> None:
+    def reply(
+        self,
+        status: int,
+        reason: str = "",
+        headers: NewHeaders | None = None,
+        body: bytes | str = b"",
+        *,
+        cause: str = "",
+    ) -> None:
         """Send a response. Nothing is sent if the request already has a final one.
 
         Args:
@@ -365,14 +376,22 @@ class Request(RequestEditor):
             reason: The reason phrase; by default the standard one.
             headers: Further headers, as a dict or as (name, value) pairs.
             body: The body, which needs a Content-Type header.
+            cause: Why the request is rejected, such as "barred_number", for the history, the status page and the CDR.
+                docs/trouble.md lists the causes.
 
         Raises:
-            ValueError: The status is out of range, or some text has a control character.
+            ValueError: The status is out of range, some text has a control character, or the cause is unknown.
 
         Example:
             request.reply(503, "Trunk Full", headers={"Retry-After": "5"})
         """
-        self._request.reply(status, reason, format_header_lines(headers), body)
+        lines = format_header_lines(headers)
+        if not cause:
+            self._request.reply(status, reason, lines, body)
+        elif cause.encode() in CAUSES:
+            reply_with_cause(self._request, status, reason, lines, body, REJECTED_BY_POLICY, cause.encode())
+        else:
+            raise ValueError(f"{cause} is not a known cause")
 
     def save(self, *, respond: bool = True, authenticate: bool = True) -> bool:
         """Store the bindings of a REGISTER and send the response (RFC 3261 §10.3).
@@ -480,6 +499,7 @@ class Request(RequestEditor):
         response_timeout: float | None = None,
         resource: str = "",
         authenticate: bool = True,
+        budget: Budget | None = None,
     ) -> Awaitable[RelayResult]:
         """Forward the request to a gateway set, failing over until one gateway accepts it.
 
@@ -498,6 +518,8 @@ class Request(RequestEditor):
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
                 address, and reject a carrier's call to a carrier. False relays for any sender, as a public voicemail
                 number or a transit service must.
+            budget: The spending caps of the call. A gateway whose price they do not allow is skipped. If that leaves
+                none, the call is rejected with 403. An emergency call ignores them.
 
         Returns:
             The result. Its `gateway` is None if all attempts failed. Unless the handler does
@@ -506,6 +528,7 @@ class Request(RequestEditor):
 
         Raises:
             ValueError: There is no such `[gateways.NAME]`. A set that a table lacks counts as empty.
+            RuntimeError: There is a `budget`, but no `[tables.spent]`.
 
         Example:
             result = await request.relay_to("carriers")
@@ -528,6 +551,7 @@ class Request(RequestEditor):
             response_timeout,
             ensure_str(resource),
             _public_result,
+            budget,
         )
 
     def discard_failures(self) -> None:

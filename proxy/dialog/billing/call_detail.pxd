@@ -1,7 +1,9 @@
 cimport cython
 
 from proxy.dialog.billing.account cimport read_caller_account
+from proxy.dialog.billing.charge cimport Charge, find_answered_charge, read_duration_ms
 from proxy.dialog.billing.ended_call cimport read_failure_cause, read_hangup_reason
+from proxy.dialog.billing.rate cimport Rate
 from proxy.dialog.encoding.fields cimport read_optional_field_value
 from proxy.dialog.encoding.header cimport (
     count_legs, leg_offset_at, read_answered_ms, read_created_ms, read_creator_node, read_end_code, read_end_reason,
@@ -55,6 +57,10 @@ cdef int _add_optional_fields_to_cdr(bytes encoded_dialog, Py_ssize_t leg_offset
 cdef int _add_reason_headers_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(numbers=bytes, separator=Py_ssize_t, end=Py_ssize_t, user=bytes)
 cdef int _add_invoice_fields_to_cdr(bytes encoded_dialog) except -1
+@cython.locals(charge=Charge, rate=Rate, duration_ms="long long")
+cdef int _add_cost_to_cdr(bytes encoded_dialog) except -1
+@cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
+cdef int _add_amount_to_cdr(bytes prefix, unsigned long long amount) except -1
 cdef int _add_stored_json_to_cdr(bytes prefix, bytes stored) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
 cdef int _add_other_answered_legs_to_cdr(bytes encoded_dialog, Py_ssize_t main_leg_offset) except -1

@@ -14,6 +14,7 @@ from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.billing.answer_margin import MAX_ANSWER_MARGIN_MS
 from proxy.dialog.billing.call_end import FLAG_BY_END_BASIS
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
+from proxy.dialog.billing.charge import PRICED_BY_DECK, UNPRICED, find_answered_charge, read_duration_ms
 from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.encoding.decoded import DialogRecord, decode_numbers, encode_dialog_record
@@ -238,6 +239,7 @@ def _add_optional_fields_to_cdr(encoded_dialog: bytes, leg_offset: int) -> int:
     """Append the CDR fields that are omitted when they do not apply to the call."""
     p, line = encoded_dialog, _cdr_buffer
     _add_invoice_fields_to_cdr(encoded_dialog)
+    _add_cost_to_cdr(encoded_dialog)
     cause = read_failure_cause(encoded_dialog)
     if cause:
         _add_json_string_to_cdr(b',"cause":"', cause)
@@ -310,6 +312,32 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
             _cdr_buffer.add(b',"withheld":true')
     user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
     return _add_json_string_to_cdr(b',"called_user":"', user) if user else 0
+
+
+def _add_cost_to_cdr(encoded_dialog: bytes) -> int:
+    charge = find_answered_charge(encoded_dialog, False)
+    if charge is None or charge.price_source == UNPRICED:
+        return 0
+    rate, duration_ms = charge.rate, read_duration_ms(encoded_dialog)
+    _add_amount_to_cdr(b',"cost":"', rate.cost(duration_ms))
+    _add_amount_to_cdr(b',"price_per_minute":"', rate.per_minute)
+    _cdr_buffer.add(b',"billed_seconds":')
+    _cdr_buffer.add_number(rate.round_up_s(duration_ms))
+    return 0 if charge.price_source == PRICED_BY_DECK else _cdr_buffer.add(b',"cost_estimated":true')
+
+
+def _add_amount_to_cdr(prefix: bytes, amount: int) -> int:
+    """Append `prefix`, which ends with the opening quote, and an amount as `format_amount` writes it."""
+    line = _cdr_buffer
+    line.add(prefix)
+    line.add_number(amount // 1_000_000)
+    line.add(b".")
+    rest, unit = amount % 1_000_000, 100_000
+    while rest or unit >= 10_000:
+        line.add_slice(HEX_DIGITS, rest // unit, rest // unit + 1)
+        rest %= unit
+        unit //= 10
+    return line.add(b'"')
 
 
 def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:

@@ -78,6 +78,14 @@ class CallDetailRecord(TypedDict):
     """True if the caller withheld `caller_id`. Show that number only to the caller's own account."""
     called_user: NotRequired[str]
     """The user whose phone or PBX answered, as `user@domain`."""
+    cost: NotRequired[str]
+    """[What the carrier that answered charges](#the-cost-of-a-call), as an exact decimal such as `0.0125`."""
+    price_per_minute: NotRequired[str]
+    """That carrier's price, in the same form."""
+    billed_seconds: NotRequired[int]
+    """`duration`, rounded up to that carrier's increments."""
+    cost_estimated: NotRequired[bool]
+    """True if the carrier has no rate deck, so the price is that of the number's class."""
     cause: NotRequired[str]
     """[Why the call failed](trouble.md#causes). An answered call has one only after a fault, such as `no_ack`."""
     hangup_reason: NotRequired[str]

@@ -1,10 +1,10 @@
 cimport cython
 
 from proxy.dialog.billing.account cimport extract_user_at_host
+from proxy.dialog.billing.charge cimport read_duration_ms
 from proxy.dialog.encoding.fields cimport read_optional_field_value
 from proxy.dialog.encoding.header cimport (
     has_flag, read_answered_ms, read_created_ms, read_end_code, read_end_reason, read_ended_ms, read_flags,
-    read_steady_answer_ms, read_steady_end_ms,
 )
 from proxy.dialog.encoding.record cimport read_dialog_string
 from proxy.dialog.view cimport DialogView
@@ -26,8 +26,6 @@ cpdef bytes encode_call_event(DialogView call, unsigned int node)
 cpdef bytes read_failure_cause(bytes encoded_dialog)
 @cython.locals(p="const unsigned char *")
 cpdef bint awaits_media_statistics(DialogView call, unsigned long long now) except -1
-@cython.locals(answer="long long", end="long long")
-cdef long long _read_duration_ms(bytes encoded_dialog) except *
 cdef bytes _encode_summary(bytes encoded_dialog, bint is_answered)
 cdef bytes _read_media_summary(bytes encoded_dialog)
 cpdef bytes read_hangup_reason(bytes encoded_dialog)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import orjson
 
 from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.billing.charge import read_duration_ms
 from proxy.dialog.billing.default_cause import default_cause
 from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
@@ -19,8 +20,6 @@ from proxy.dialog.encoding.header import (
     read_end_reason,
     read_ended_ms,
     read_flags,
-    read_steady_answer_ms,
-    read_steady_end_ms,
 )
 from proxy.dialog.encoding.layout import (
     FLAG_ACK_MISSING,
@@ -98,7 +97,7 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
     )
     if is_answered and has_flag(p, FLAG_RECORDED):
         texts = (*texts[:-1], b", ".join(filter(None, (texts[-1], format_recording_for_history(encoded_dialog)))))
-    duration_ms = _read_duration_ms(encoded_dialog) if is_answered else 0
+    duration_ms = read_duration_ms(encoded_dialog) if is_answered else 0
     code = STATUS_OK if is_answered else read_end_code(p)
     event = encode_event(_HISTORY_EVENT_KIND_CALL, read_created_ms(p), texts, code, duration_ms, 1, 0, node)
     return append_cause(event, read_failure_cause(encoded_dialog)) + _encode_summary(encoded_dialog, is_answered)
@@ -111,12 +110,6 @@ def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:
     if header or attempts or media:
         return encode_summary((END_REASON_NAMES[reason], header, attempts, media))
     return _SUMMARY_BY_END_REASON[reason]
-
-
-def _read_duration_ms(encoded_dialog: bytes) -> int:
-    end = read_steady_end_ms(encoded_dialog)
-    answer = read_steady_answer_ms(encoded_dialog)
-    return max(end - answer, 0)
 
 
 def _read_media_summary(encoded_dialog: bytes) -> bytes:
@@ -144,7 +137,7 @@ def add_gateway_durations(calls: Sequence[DialogView], durations_ms: defaultdict
         gateways = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
         # Without a number, a phone has answered after the gateways failed.
         if gateways and read_answered_ms(record) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
-            durations_ms[gateways].append(_read_duration_ms(record))
+            durations_ms[gateways].append(read_duration_ms(record))
 
 
 def awaits_media_statistics(call: DialogView, now: int) -> bool:
@@ -169,6 +162,10 @@ def read_failure_cause(encoded_dialog: bytes) -> bytes:
     if flags & FLAG_ACK_MISSING:
         return causes.NO_ACK
     cause = _CAUSE_BY_END_REASON.get(read_end_reason(p), EMPTY_BYTES)
+    if cause == causes.MAX_DURATION:  # a call that cannot be paid for ends in the same way
+        stored = read_optional_field_value(encoded_dialog, CAUSE_FIELD)
+        if stored in (causes.SPENDING_CAP, causes.OVERLOAD):
+            return stored
     if cause and b'"lost":true' in read_optional_field_value(encoded_dialog, MEDIA_STATS_FIELD):
         return causes.MEDIA_LOST
     # the audio of a bridged call may have been counted for the other call

@@ -164,6 +164,7 @@ class DialogRecord:
     failed_attempts: bytes = declare_optional_field(optional_fields.FAILED_ATTEMPTS_FIELD)
     caller_reason: bytes = declare_optional_field(optional_fields.CALLER_REASON_FIELD)
     callee_reason: bytes = declare_optional_field(optional_fields.CALLEE_REASON_FIELD)
+    charges: bytes = declare_optional_field(optional_fields.CHARGES_FIELD)
     caller: LegRecord = field(default_factory=LegRecord)
     callees: list[LegRecord] = field(default_factory=list)
     # the optional fields that have no attribute

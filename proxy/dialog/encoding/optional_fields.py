@@ -94,6 +94,8 @@ ORIGID_FIELD: Final = _declare(b"origid", BYTES, MergeRule.WINNER)  # the STIR/S
 VERSTAT_FIELD: Final = _declare(b"verstat", BYTES, MergeRule.WINNER)  # the result of the STIR/SHAKEN verification
 # the identity and privacy headers of each party
 IDENTITY_HEADERS_FIELD: Final = _declare(b"identity", BYTES, MergeRule.WINNER)
+CHARGES_FIELD: Final = _declare(b"charges", BYTES, MergeRule.HIGHEST)  # the price of each attempt (charge.py)
+RESERVATION_FIELD: Final = _declare(b"reserved", BYTES, MergeRule.HIGHEST)  # see reservation.py
 
 # How the call ended
 # the source of the rejection (rejection_sources.py)

@@ -310,7 +310,7 @@ def _merge_optional_fields(winner: bytes, loser: bytes) -> bytes:
     """Return `winner` with the loser's optional fields whose merge rules do not depend on a leg."""
     if read_answered_ms(winner) and read_optional_field_value(loser, FORWARDS_FIELD):
         winner = with_answering_forward(with_missed_forward(winner, loser), loser)
-    if count_legs(loser):
+    if count_legs(loser) or read_answered_ms(winner):  # only the loser may know the price of a branch that has not rung
         winner = _merge_highest_fields(winner, loser)
     if count_legs(winner) and has_flag(winner, FLAG_USES_MEDIA_RELAY):
         winner = _mark_second_media_session(winner, loser)

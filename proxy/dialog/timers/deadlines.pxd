@@ -1,10 +1,12 @@
 cimport cython
 
+from proxy.dialog.timers.renewal_time cimport read_renewal_time
 from proxy.dialog.view cimport DialogView, Party
 
 cdef int FLAG_CANCEL_CROSSED_2XX, FLAG_END_IF_CANCEL_CROSSES_2XX, FLAG_END_REQUESTED, FLAG_GATEWAY_BYE_PENDING
 
 cpdef reason_to_end_call_now(DialogView record, object now, object intervals)
+cpdef bint is_renewal_due(DialogView record, long long now) except -1
 cdef list _session_timers(DialogView record)
 cdef bint _must_end_after_cancel_2xx_race(DialogView record) except -1
 cdef Py_ssize_t _ack_deadline(DialogView record) except -1

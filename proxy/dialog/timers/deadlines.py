@@ -32,6 +32,7 @@ from proxy.dialog.timers.intervals import (
     TRANSFER_RECHECK_INTERVAL_S,
     DialogTimerSettings,
 )
+from proxy.dialog.timers.renewal_time import read_renewal_time
 from proxy.dialog.timers.session_timers import SessionTimer, active_session_timers, session_timer_of
 from proxy.dialog.view import DialogView, Party
 
@@ -101,6 +102,11 @@ def reason_to_end_call_now(record: DialogView, now: int, intervals: DialogTimerS
         if not timer.refresh_method and timer.refresh_or_bye_due_at <= now:
             return EndReason.PING_TIMEOUT
     return _NO_REASON
+
+
+def is_renewal_due(record: DialogView, now: int) -> bool:
+    """Return True if a call must reserve more money now."""
+    return 0 < read_renewal_time(record.encoded_record) <= now
 
 
 def _session_timers(record: DialogView) -> list[SessionTimer]:
@@ -223,6 +229,8 @@ def next_deadline_besides_options_pings(record: DialogView, now: int, timer_sett
     deadlines = [record.timeout_at] if record.timeout_at else []
     if record.has_flag(FLAG_GATEWAY_BYE_PENDING):
         deadlines.append(_next_bye_check_time(record, now))
+    if renewal_time := read_renewal_time(record.encoded_record):
+        deadlines.append(renewal_time)
     if record.transfer_state:
         deadlines.append(now + TRANSFER_RECHECK_INTERVAL_S)
     elif record.parking_state:

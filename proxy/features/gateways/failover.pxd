@@ -14,6 +14,7 @@ from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
 from proxy.features.gateways.related_calls cimport find_gateway_of_related_call
 from proxy.features.gateways.results cimport record_gateway_result
 from proxy.features.gateways.trunk_auth cimport TrunkAuthentication, can_retry_with_credentials
+from proxy.features.spending.admission cimport admit_attempt
 from proxy.gateways.selection cimport GatewaySelector, RankedGateways
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.health cimport postpone_next_probe_call
@@ -51,7 +52,7 @@ cdef class GatewayFailover:
     cdef int first_branch_index
     cdef object failover_statuses, ring_timeout, response_timeout, gateway_set, hash_key
     cdef PostDialDelayTimer post_dial_delay_timer
-    cdef object result_converter
+    cdef object result_converter, budget, refusal
     cdef str load_balancer_resource
     cdef bytes policy_key
     cdef readonly GatewayResult result
@@ -63,7 +64,7 @@ cdef class GatewayFailover:
     cdef Fork fork
     cdef RelayFuture pending_relay_future
     cdef Gateway gateway, slow_gateway
-    cdef bint has_retried_slow_gateway
+    cdef bint has_retried_slow_gateway, has_affordable_gateway
     cdef double started_at
     cdef TrunkAuthentication trunk_auth
     cdef init_failover(
@@ -76,6 +77,8 @@ cdef class GatewayFailover:
     @cython.locals(request=ProxyRequest, tried=list, gateway=Gateway)
     cdef AsyncOperation try_next_gateway(self)
     cdef bint _is_whole_set(self) except -1
+    @cython.locals(request=ProxyRequest)
+    cdef bint _is_within_budget(self, Gateway gateway) except -1
     cdef bint _is_at_attempt_limit(self) except -1
     @cython.locals(timeout_s=double, timer=PostDialDelayTimer)
     cdef _start_post_dial_delay_timer(self, Fork fork)
@@ -100,7 +103,8 @@ cdef class GatewayFailover:
 cpdef object relay_to(
     ProxyRequest request, object gateway_set, object key, long long max_attempts,
     object failover_statuses,
-    object timeout, object response_timeout, str load_balancer_resource=*, object convert_result=*)
+    object timeout, object response_timeout, str load_balancer_resource=*, object convert_result=*,
+    object budget=*)
 cdef object _default_hash_key(ProxyRequest request, GatewaySet gateway_set)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _build_target_for_gateway(ProxyRequest request, Gateway gateway)

@@ -26,17 +26,20 @@ from proxy.dialog.billing.rejection_sources import REJECTED_NO_GATEWAY
 from proxy.features.gateways.affinity import follows_registrations, has_user_affinity, sender_username
 from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
-from proxy.features.gateways.deck_rate import order_by_cost
+from proxy.features.gateways.deck_rate import find_deck_rate, order_by_cost
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
 from proxy.features.gateways.registrars import find_registrar, store_registrar
 from proxy.features.gateways.related_calls import find_gateway_of_related_call
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import TrunkAuthentication, can_retry_with_credentials, on_credentials_rejected
+from proxy.features.spending.admission import Refusal, admit_attempt
+from proxy.features.spending.budget import Budget
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.health import postpone_next_probe_call
 from proxy.gateways.routes import Routes
 from proxy.gateways.selection import RankedGateways
+from proxy.limits.causes import PRICE_LIMIT
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
@@ -125,6 +128,7 @@ def relay_to(
     response_timeout: float | None,
     load_balancer_resource: str = "",
     convert_result: GatewayResultConverter | None = None,
+    budget: Budget | None = None,
 ) -> Awaitable[Any]:
     """Return an awaitable that forwards a request to a gateway set, with failover.
 
@@ -135,6 +139,7 @@ def relay_to(
     failover.init_failover(request, max_attempts, failover_statuses, timeout, load_balancer_resource)
     failover.gateway_set, failover.policy_key = gateway_set, key.encode() if isinstance(key, str) else key or b""
     failover.response_timeout, failover.result_converter = response_timeout, convert_result
+    failover.budget = budget
     return failover
 
 
@@ -150,6 +155,7 @@ class GatewayFailover:
     hash_key: bytes | None
     response_timeout: float | None
     result_converter: GatewayResultConverter | None
+    budget: Budget | None
 
     def __await__(self) -> Generator[AsyncOperation, None, Any]:
         self.was_awaited_by_policy = True
@@ -195,6 +201,8 @@ class GatewayFailover:
         self.may_wait_for_channel_quota = True
         self.slow_gateway: Gateway | None = None  # the first that did not ring in time, until it is tried again
         self.has_retried_slow_gateway = False
+        self.refusal: Refusal | None = None  # why the budget has kept a gateway from being tried
+        self.has_affordable_gateway = False
         # the current attempt
         self.fork: Fork | None = None
         self.pending_relay_future: RelayFuture | None = None
@@ -248,10 +256,12 @@ class GatewayFailover:
                 return request.pause(CHANNEL_QUOTA_WAIT_S)
             if gateway is None or self._is_at_attempt_limit():
                 break
-            if self._acquire_channel(gateway, True):
+            if self._is_within_budget(gateway) and self._acquire_channel(gateway, True):
                 postpone_next_probe_call(self.gateways.state_table, gateway.state_table_row, request.worker.wall_ms)
                 return self._start_attempt(gateway)
-        if not tried:
+        if self.refusal is not None and not self.has_affordable_gateway:
+            self.result.status = self.refusal.reject(request)
+        elif not tried:
             # Only LCR knows that a number has no route.
             has_route = self.members.members or self._is_whole_set()
             request.fallback_response_status = STATUS_UNAVAILABLE if has_route else STATUS_NOT_FOUND
@@ -261,6 +271,17 @@ class GatewayFailover:
     def _is_whole_set(self) -> bool:
         """Return True if neither routing rules nor prices have chosen the gateways."""
         return isinstance(self.gateway_set, str) and not isinstance(self.members, RankedGateways)
+
+    def _is_within_budget(self, gateway: Gateway) -> bool:
+        """Store a call's price at a gateway, and reserve money for it. Return False if the gateway must be skipped."""
+        request = self.request
+        if not request.forwarding.is_invite:
+            return True
+        refusal = admit_attempt(request, gateway.name_bytes, find_deck_rate(request, gateway), self.budget)
+        if refusal is not None and (self.refusal is None or self.refusal.cause == PRICE_LIMIT):
+            self.refusal = refusal
+        self.has_affordable_gateway |= refusal is None
+        return refusal is None
 
     def _is_at_attempt_limit(self) -> bool:
         """Return True if the policy allows no further attempt. An emergency call has no such limit."""

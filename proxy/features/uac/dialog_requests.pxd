@@ -2,7 +2,9 @@ cimport cython
 
 from proxy.dialog.billing.last_seen cimport decides_billed_time, store_last_seen
 from proxy.dialog.dialog cimport Dialog
-from proxy.dialog.timers.deadlines cimport due_keepalive_method, next_dialog_timer_deadline, reason_to_end_call_now
+from proxy.dialog.timers.deadlines cimport (
+    due_keepalive_method, is_renewal_due, next_dialog_timer_deadline, reason_to_end_call_now,
+)
 from proxy.dialog.view cimport DialogView, Party
 from proxy.features.uac.byes cimport ByeSender
 from proxy.features.uac.dialog_client cimport DialogRequest

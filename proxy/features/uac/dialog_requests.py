@@ -40,6 +40,7 @@ from proxy.dialog.timers.deadlines import (
     confirm_dialog_without_ack,
     due_keepalive_method,
     is_parked_call_check_due,
+    is_renewal_due,
     next_dialog_timer_deadline,
     reason_to_end_call_now,
 )
@@ -50,6 +51,7 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.failover.ownership import may_anycast_peer_have_all_traffic
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.move_state import is_reinviting
+from proxy.features.spending.renewal import renew_reservation
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG, ByeSender
 from proxy.features.uac.change import Change, LegState, Outcome, Result
 from proxy.features.uac.dialog_client import DialogRequest, OneShotCallback
@@ -107,6 +109,9 @@ class InDialogSender(ByeSender):
             return
         if not dialog.is_live:
             self._clean_up_ended_call(dialog)
+            return
+        if is_renewal_due(dialog, self.worker.wall) and not renew_reservation(self.worker, dialog):
+            self.end_call(dialog, EndReason.LIFETIME_TIMEOUT)  # unlike a timeout, whatever a peer may have seen
             return
         call: DialogView = dialog
         if dialog.owner_node != self.tracker.store.rules.node_id:

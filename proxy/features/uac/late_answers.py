@@ -47,7 +47,7 @@ _MAX_REMEMBERED: Final = 4_096  # without its attempt, a late answer is billed t
 _REPLICATION_WAIT_S: Final = 3.0
 _INHERITED_FIELDS: Final = (
     *("from_uri", "to_uri", "source", "forwarded_by", "transferred_by", "variables", "sharing_tag", "trunks"),
-    *("attest", "origid", "verstat"),
+    *("attest", "origid", "verstat", "charges"),
 )
 
 

@@ -62,11 +62,6 @@ class Provider(PolicyKit):
         cdrs = [build_cdr(decode_dialog_record(*row), [b"price"]) for row in rows]
         return next(cdr for cdr in cdrs if cdr["call_id"] == sent.header("Call-ID"))
 
-    def talk(self, invite: Sent, seconds: int) -> None:
-        """Answer a call, and report its end to the policy."""
-        self.answer(invite, 200)
-        self.event("call_ended", **self.cdr(invite) | {"duration": seconds})
-
 
 def where(sent: Sent) -> str | int:
     """Return the recipient and the number of a request, or the status of a response."""

@@ -37,6 +37,7 @@ from workers.control.commands.media_moves import MediaMoveCommands
 from workers.control.commands.parking import ParkingCommands
 from workers.control.commands.recording import RecordingCommands
 from workers.control.commands.script_tables import ScriptTableCommands
+from workers.control.commands.spending import SpendingCommands
 from workers.control.commands.status_report import StatusReportCommands
 from workers.control.commands.stir import StirCommands
 from workers.control.commands.storage import DatabaseCommands
@@ -67,6 +68,7 @@ COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     HistoryCommands,
     LocationCommands,
     ScriptTableCommands,
+    SpendingCommands,
     StatusReportCommands,
     TraceCommands,
 )
@@ -252,6 +254,7 @@ COMMAND_GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] =
     "Media relays": (MediaCommands, MediaMoveCommands, RecordingCommands),
     "STIR/SHAKEN": (StirCommands,),
     "Connections": (ConnectionCommands,),
+    "Spending caps": (SpendingCommands,),
     "Policy tables": (ScriptTableCommands,),
     "Databases": (DatabaseCommands,),
     "Cluster": (ClusterCommands,),

@@ -115,6 +115,7 @@ auth = { enabled = true, nonces = 100, cache = 100 }
 media.rtpengine = ["192.0.2.7", "192.0.2.8:2223=2", "3 == 192.0.2.7"]
 flood.enabled = true
 tables.kept.seconds = 100
+tables.spent.capacity = 100
 tables.brief = { seconds = 7, capacity = 100 }
 registrar = { min_expires = 60, default_expires = 90, max_expires = 900, max_contacts = 3 }
 [gateways.trunk.members.north]

@@ -1,0 +1,1 @@
+"""Spending caps: money is reserved before a carrier can charge it (rule R42 in ARCHITECTURE.md)."""
