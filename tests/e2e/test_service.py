@@ -7,6 +7,7 @@ import shlex
 from contextlib import ExitStack
 from functools import partial
 from urllib.parse import quote
+from urllib.request import urlopen
 
 import pytest
 
@@ -37,6 +38,7 @@ class Provider:
         self._stack, self._directory = stack, directory
         self._tones = iter((440.0, 700.0, 1_000.0, 1_300.0))  # so that no earlier call passes for a later one
         port, webhook_port = find_free_port(), find_free_port()
+        self.metrics_port = find_free_port()
         stack.callback((transport := SharedUdpTransport(("127.0.0.1", port), CARRIER_HOST)).close)
         self.carrier = AutoReplyUserAgent("", transport)
         self.events = stack.enter_context(receiving_events(webhook_port))
@@ -49,7 +51,9 @@ class Provider:
             [webhook]
             url = "http://127.0.0.1:{webhook_port}/"
             secret = "{SECRET}"
-            events = ["emergency_call"]
+            events = ["emergency_call", "spending_alert"]
+            [metrics]
+            listen = "127.0.0.1:{self.metrics_port}"
         """
         if policy:
             (directory / "routing.py").write_text(policy)
@@ -137,6 +141,27 @@ def test_provider_in_the_us(start):
     provider.run(f"user suspend {ann.user}")
     assert [provider.call_out(ann, number) for number in ("988", "*67911")] == [("988", ann.user), ("911", ann.user)]
     assert [event["data"]["number"] for event in wait_for(lambda: provider.events)] == ["911"]
+
+
+def test_reached_cap_is_reported_everywhere_once(start):
+    provider = start("US", "+1312555")
+    (ann,) = provider.add_lines("+13125550100")
+    account = f"{ann.user}@{DOMAIN}"
+    provider.run(f"user set {ann.user} daily_cents=1")
+    provider.call_out(ann, "2025550142")
+    assert [rejection(ann, "2025550142") for _ in range(2)] == 2 * ["403 Spending cap reached"]
+    assert f"{account} has reached its spending cap of 0.01, with a call from 127.0.0.1" in str(
+        provider.server.ctl("warnings")
+    )
+    with urlopen(f"http://127.0.0.1:{provider.metrics_port}/metrics") as response:
+        assert f'sipherd_spending_alert{{account="{account}",source="127.0.0.1"}} 1' in response.read().decode()
+    remedies = wait_for(lambda: provider.server.ctl("history", about=account).get("remedies"))
+    assert "daily_cents" in remedies["spending_cap"]
+    provider.call_out(ann, "911")
+    wait_for(lambda: len(provider.events) > 1)
+    alert, emergency = (event["data"] for event in provider.events)
+    assert (alert["account"], alert["source"], alert["reason"]) == (account, "127.0.0.1", "cap_reached")
+    assert emergency["number"] == "911"
 
 
 def test_provider_in_the_uk(start):
