@@ -245,15 +245,21 @@ def load_config_with_sql(config: Path) -> Config:
     from workers.settings.secret_values import NeededSecrets
 
     settings = load_usable_config(config, NeededSecrets.DATABASES).config
-    first_sql_url(settings)
+    _require_sql_database(settings)
     return settings
 
 
-def first_sql_url(config: Config) -> str:
-    """Return the URL of the first SQL database, which holds users and other provisioned data."""
+def _require_sql_database(config: Config) -> None:
     if not config.storage.sql_urls:
         raise SipherdError("Users and domains need an SQL database in [storage] urls.")
-    return config.storage.sql_urls[0]
+
+
+def first_sql_url(config: Config) -> str:
+    """Return the URL of the first SQL database that is up, from which users and other provisioned data are read."""
+    from workers.storage.setup import find_readable_database_url
+
+    _require_sql_database(config)
+    return find_readable_database_url(config.storage.sql_urls)
 
 
 def send_if_running(config: Config, method: str, params: dict[str, Any]) -> dict[str, Any] | None:

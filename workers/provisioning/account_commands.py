@@ -26,7 +26,12 @@ from workers.provisioning.store import ApiWriteOperation, ChangedRecords, Provis
 from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
-from workers.storage.setup import filter_writable_database_urls, open_database, report_database_errors
+from workers.storage.setup import (
+    filter_writable_database_urls,
+    find_readable_database_url,
+    open_database,
+    report_database_errors,
+)
 
 _FIELD_PREFIX: Final = re.compile(r"^(?:id: |body: |number: |addresses: |settings\.|settings: )")
 
@@ -103,7 +108,7 @@ class AccountCommands:
         self._report.say(f"{self.id} is removed." if has_changed else f"{self.id} does not exist.")
 
     def _read(self, operation: Callable[[Connection], ResultT]) -> ResultT:
-        return run_transaction(self._config.storage.sql_urls[0], operation)
+        return run_transaction(find_readable_database_url(self._config.storage.sql_urls), operation)
 
     def _change(self, build_request: RequestBuilder, check: Callable[[ChangedRecords], None] = lambda _: None) -> bool:
         """Write to every database, and have the servers use what is committed, even if a later database fails.

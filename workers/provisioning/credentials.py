@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.setup import open_database, report_database_errors
+from workers.storage.setup import find_readable_database_url, open_database, report_database_errors
 
 _HA1_COLUMN_BY_ALGORITHM: Final = {"MD5": "ha1", "SHA-256": "ha1_sha256", "SHA-512-256": "ha1_sha512t256"}
 
@@ -25,7 +25,8 @@ def read_credentials(config: Config, user: str) -> UserCredentials:
     name, domain = subscribers.parse_user_at_domain(user, subscribers.local_domains(config))
     if not (config.auth.enabled and config.storage.sql_urls):
         return UserCredentials(name, domain, "")
-    with open_database(config.storage.sql_urls[0]) as engine, report_database_errors(engine), engine.begin() as db:
+    url = find_readable_database_url(config.storage.sql_urls)
+    with open_database(url) as engine, report_database_errors(engine), engine.begin() as db:
         row = subscribers.find_user(db, name, domain)
     if row is None:
         raise SipherdError(f"there is no user {name}@{domain}: add one with `sipherd user add`")

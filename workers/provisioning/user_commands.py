@@ -22,6 +22,7 @@ from workers.provisioning.trusted_overlap import find_trusted_overlap
 from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.storage.aliases import aliases_of
 from workers.storage.directory_rows import settings_text
+from workers.storage.setup import find_readable_database_url
 from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, lock_user, read_served_domains
 from workers.storage.trunk_rows import TRUNK_COLUMNS
 
@@ -237,7 +238,8 @@ class UserAccount(AccountCommands):
 
     def _require_served_domain(self, address: str) -> None:
         domain = address.rpartition("@")[2]
-        if not read_served_domains(self._config, self._config.storage.sql_urls[0]).is_local_host(domain.encode()):
+        url = find_readable_database_url(self._config.storage.sql_urls)
+        if not read_served_domains(self._config, url).is_local_host(domain.encode()):
             raise SipherdError(
                 f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or add --force"
             )

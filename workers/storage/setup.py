@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 from sqlalchemy import Connection, Engine, Float, Integer, Numeric, String, Table, insert, inspect, select, update
@@ -30,6 +30,7 @@ from workers.storage.row_writer import dialect_family
 
 _MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
 MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
+_GALERA_STATUS_SQL: Final = "SHOW STATUS WHERE variable_name IN ('wsrep_cluster_state_uuid', 'wsrep_ready')"
 _version_table_columns: Final = schema.version_table.c
 
 
@@ -138,18 +139,45 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
 
 
 def filter_writable_database_urls(urls: Sequence[str]) -> Iterator[str]:
-    """Yield those database URLs whose SQL server accepts writes.
+    """Yield the URLs to which a command must write: those whose servers accept writes, but one per Galera cluster.
 
-    Raise SipherdError if all of the servers are read-only.
+    Galera's other servers get the commit a moment later, so a second write would store it twice. Beside such a server,
+    those that are down are skipped. Raise SipherdError if another is down, or all servers are read-only.
     """
-    skipped_count = 0
-    for url in urls:
-        if run_in_db_transaction(url, lambda item: ["read-only"] if is_read_only_server(item) else []):
-            skipped_count += 1
-        else:
+    states = {url: _probe_server(url) for url in urls}
+    has_galera = any(isinstance(state, _ServerState) and state.galera_database for state in states.values())
+    written = set()
+    for url, state in states.items():
+        if isinstance(state, SipherdError):
+            if not (has_galera and make_url(url).get_backend_name() in ("mysql", "mariadb")):
+                raise state
+        elif not state.is_read_only and (state.galera_database or url) not in written:
+            written.add(state.galera_database or url)
             yield url
-    if urls and skipped_count == len(urls):
+    if urls and not written:
         raise SipherdError("every database in [storage] urls is read-only")
+
+
+def find_readable_database_url(urls: Sequence[str]) -> str:
+    """Return the first URL whose server is up, or else the first."""
+    return next((url for url in urls if len(urls) == 1 or isinstance(_probe_server(url), _ServerState)), urls[0])
+
+
+class _ServerState(NamedTuple):
+    is_read_only: bool
+    galera_database: str  # the cluster's UUID and the database's name; "" outside a Galera cluster
+
+
+def _probe_server(url: str) -> _ServerState | SipherdError:
+    try:
+        with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
+            is_mysql = dialect_family(connection.dialect) == "mysql"
+            status = dict(map(tuple, connection.exec_driver_sql(_GALERA_STATUS_SQL))) if is_mysql else {}
+            if (cluster := status.get("wsrep_cluster_state_uuid", "")) and status.get("wsrep_ready") != "ON":
+                raise SipherdError(f"{redact_url(engine.url)}: the server is not in sync with its Galera cluster.")
+            return _ServerState(is_read_only_server(connection), cluster and f"{cluster}/{engine.url.database}")
+    except SipherdError as error:
+        return error
 
 
 def check_database(url: str) -> list[str]:
