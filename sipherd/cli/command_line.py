@@ -19,6 +19,7 @@ from sipherd.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from sipherd.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
 from sipherd.cli.setup_subcommands import SETUP_SUBCOMMANDS
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from sipherd.cli.table_arguments import TABLE_ARGUMENTS, read_table_file
 from sipherd.cli.tenant_subcommands import TENANT_SUBCOMMANDS
 from sipherd.cli.user_subcommands import (
     USER_SUBCOMMANDS,
@@ -498,13 +499,12 @@ def db_check(config: Path) -> None:
 
 @register_subcommand(
     "db import",
-    declare_argument("file", help="a CSV file, or - for standard input"),
-    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    *TABLE_ARGUMENTS,
     declare_argument("--force", action="store_true", help="accept a public number that another tenant has"),
     CONFIG_ARGUMENT,
 )
-def db_import(file: str, encoding: str | None, force: bool, config: Path) -> None:
-    """Add users and change passwords from a CSV file.
+def db_import(dry_run: bool, force: bool, config: Path, **table: Any) -> None:
+    """Add users and change passwords from a CSV file or a workbook.
 
     The columns are username, domain, and password or ha1. If any row is invalid, nothing changes.
     """
@@ -512,19 +512,20 @@ def db_import(file: str, encoding: str | None, force: bool, config: Path) -> Non
     from workers.provisioning.user_csv import UserImport
 
     settings = load_config_with_sql(config)
-    commands.import_csv(settings, send_if_running, file, lambda data: UserImport(data, encoding, settings, force))
+    commands.import_csv(
+        settings, send_if_running, read_table_file(**table), lambda file: UserImport(file, settings, force), dry_run
+    )
 
 
 @register_subcommand(
     "db import-aliases",
-    declare_argument("file", help="a CSV file, or - for standard input"),
-    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    *TABLE_ARGUMENTS,
     declare_argument("--move", action="store_true", help="allow taking aliases from other users"),
     declare_argument("--force", action="store_true", help="accept a public number that another tenant has"),
     CONFIG_ARGUMENT,
 )
-def db_import_aliases(file: str, encoding: str | None, move: bool, force: bool, config: Path) -> None:
-    """Add aliases, such as DIDs, from a CSV file.
+def db_import_aliases(dry_run: bool, move: bool, force: bool, config: Path, **table: Any) -> None:
+    """Add aliases, such as DIDs, from a CSV file or a workbook.
 
     The columns are alias and user. If any row is invalid, nothing changes.
     """
@@ -533,27 +534,31 @@ def db_import_aliases(file: str, encoding: str | None, move: bool, force: bool, 
 
     settings = load_config_with_sql(config)
     commands.import_csv(
-        settings, send_if_running, file, lambda data: AliasImport(data, encoding, settings, move, force)
+        settings,
+        send_if_running,
+        read_table_file(**table),
+        lambda file: AliasImport(file, settings, move, force),
+        dry_run,
     )
 
 
 @register_subcommand(
     "db import-routes",
-    declare_argument("file", help="a CSV file, or - for standard input"),
-    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    *TABLE_ARGUMENTS,
     declare_argument("--group", type=int, default=0, metavar="N", help="the routing group (default: %(default)s)"),
     CONFIG_ARGUMENT,
 )
-def db_import_routes(file: str, encoding: str | None, group: int, config: Path) -> None:
-    """Replace the least-cost routes of a group by a rate deck in a CSV file.
+def db_import_routes(dry_run: bool, group: int, config: Path, **table: Any) -> None:
+    """Replace the routing rules of a group by those in a CSV file or a workbook.
 
     The columns are prefix and gateways. If any row is invalid, nothing changes.
     """
     from workers.provisioning import commands
-    from workers.provisioning.route_csv import RouteImport
 
     settings = load_config_with_sql(config)
-    commands.import_routes(settings, send_if_running, file, lambda data: RouteImport(data, encoding, settings, group))
+    commands.import_routes(settings, send_if_running, read_table_file(**table), group, dry_run)
+
+
 
 
 @register_subcommand("db export", CONFIG_ARGUMENT)

@@ -6,11 +6,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from sipherd.cli.quick_commands import format_result_lines
 from sipherd.cli.script_output import JSON_ARGUMENT, print_json, reporting_change
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from sipherd.cli.table_arguments import TABLE_ARGUMENTS, read_table_file
 from sipherd.cli.user_subcommands import (
     ASSIGNMENTS_ARGUMENT,
     NAME_ARGUMENT,
@@ -117,12 +118,11 @@ def set_main_number(domain: str, number: str, as_json: bool, config: Path) -> No
 
 @register_subcommand(
     "db import-tenants",
-    declare_argument("file", help="a CSV file, or - for standard input"),
-    declare_argument("--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"),
+    *TABLE_ARGUMENTS,
     CONFIG_ARGUMENT,
 )
-def db_import_tenants(file: str, encoding: str | None, config: Path) -> None:
-    """Add and change tenants from a CSV file.
+def db_import_tenants(dry_run: bool, config: Path, **table: Any) -> None:
+    """Add and change tenants from a CSV file or a workbook.
 
     The columns are domain, name, number, suspended and settings.NAME. If any row is invalid, nothing changes.
     """
@@ -130,7 +130,9 @@ def db_import_tenants(file: str, encoding: str | None, config: Path) -> None:
     from workers.provisioning.tenant_csv import TenantImport
 
     settings = load_config_with_sql(config)
-    commands.import_csv(settings, send_if_running, file, lambda data: TenantImport(data, encoding, settings))
+    commands.import_csv(
+        settings, send_if_running, read_table_file(**table), lambda file: TenantImport(file, settings), dry_run
+    )
 
 
 @register_subcommand("db export-tenants", CONFIG_ARGUMENT)

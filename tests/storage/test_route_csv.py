@@ -64,6 +64,16 @@ def test_deck_replaces_one_group_and_leaves_the_others(load, rows):
     assert load(deck, "--group", "1") == "database 0: 3 added, 0 changed, 1 unchanged, 1 removed.\n"
 
 
+@only_on("sqlite")
+@pytest.mark.parametrize("separator", [", ", " ", "/"])
+def test_cell_may_list_prefixes(load, rows, separator):
+    before, deck = rows(RULES), f'prefix,gateways\n"{separator.join(("4915", "4916", "4917"))}",north\n'
+    assert load(deck, "--dry-run").startswith("database 0: 3 added, 0 changed, 0 unchanged, 4 removed.")
+    assert rows(RULES) == before
+    load(deck)
+    assert sorted(row["prefix"] for row in rows(RULES) if row["groupid"] == "0") == ["4915", "4916", "4917"]
+
+
 @only_on("mariadb")
 def test_bad_row_changes_nothing(load, rows):
     before = rows(RULES)
@@ -75,6 +85,8 @@ def test_bad_row_changes_nothing(load, rows):
         "4.93E+11,north,": "line 3: the prefix is a number that a spreadsheet has rounded",
         "4930.0,north,": "line 3: the prefix is a number that a spreadsheet has reformatted",
         "4915-4917,north,": "line 3: prefix '4915-4917' is not one number prefix",
+        "49 30,north,": "line 3: prefix '49 30' is ambiguous",
+        "\n".join(f"49,north,{number + 1}" for number in range(100)): "line 102: a prefix may have at most 100 rules",
         "NaN,north,": "line 3: prefix 'NaN' is not one number prefix",
         "34,,": "line 3: gateways: List should have at least 1 item",
         "34,north,high": "line 3: priority: Input should be a valid integer",

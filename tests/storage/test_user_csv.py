@@ -17,7 +17,9 @@ from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
 from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
-from workers.provisioning.spreadsheet import CsvFileReader, write_csv
+from workers.provisioning.spreadsheet import TableReader, write_csv
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.table_header import build_layout
 from workers.storage.subscribers import ROWS_PER_STATEMENT
 
 HEADER = "username,domain,password\n"
@@ -226,7 +228,7 @@ def test_written_cell_is_no_formula_and_reads_back(cell):
     file = io.StringIO()
     write_csv(file, [["username", "password"], ["x", cell]])
     assert not re.search(r'[;\t]"? *[=+\-@]|^x,"? *[=+\-@\t]', file.getvalue(), re.MULTILINE)
-    (record,) = CsvFileReader(file.getvalue().encode(), ("username", "password")).records()
+    (record,) = TableReader(TableFile(file.getvalue().encode()), build_layout(("username", "password"))).records()
     assert record.cells["password"] == cell
 
 

@@ -9,34 +9,52 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from proxy.errors import SipherdError
-from proxy.features.auth.user_settings import InvalidSettings, SettingValues
+from proxy.features.auth.user_settings import InvalidSettings, SettingsSchema, SettingValues
 from workers.provisioning.account_names import remove_spaces
 from workers.provisioning.damaged_cells import check_name, check_setting, without_null
 from workers.provisioning.problems import problem_from_validation_error
 from workers.provisioning.settings_text import format_setting, load_settings_schema, parse_setting
-from workers.provisioning.spreadsheet import CsvRow, write_csv
-from workers.provisioning.store import BodyT
+from workers.provisioning.spreadsheet import TableReader, TableRow, write_csv
+from workers.provisioning.store import BodyT, SettingsCheck
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.table_header import build_layout
 from workers.settings.sections import Config
 
 _SETTING_PREFIX: Final = "settings."
-_MAX_HEADER_BYTES: Final = 65_536  # with the lines above it
 _FLAG_BY_CELL: Final = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 class AccountCells:
     """Reads the texts, flags and settings in the rows of a file. An empty cell keeps a flag, and removes the others."""
 
-    def __init__(self, data: bytes, config: Config, text_columns: Sequence[str], flags: Sequence[str]) -> None:
-        # Only such a file needs the policy. The NUL bytes are those of UTF-16.
-        may_have_settings = b"settings" in data[:_MAX_HEADER_BYTES].replace(b"\0", b"").lower()
-        self._schema = load_settings_schema(config) if may_have_settings else None
-        self.check_settings = None if self._schema is None else self._schema.check_changes
-        self.setting_columns = [_SETTING_PREFIX + name for name in (self._schema.field_names if self._schema else ())]
+    def __init__(self, config: Config, text_columns: Sequence[str], flags: Sequence[str]) -> None:
+        self._schema: SettingsSchema | None = None
+        self.check_settings: SettingsCheck | None = None
+        self.setting_columns: list[str] = []
         self._text_columns = text_columns
         self._flags = flags
         self._config = config
 
-    def parse(self, record: CsvRow) -> dict[str, Any]:
+    def open_table(self, file: TableFile, columns: Sequence[str]) -> TableReader:
+        """Return a reader of these columns and the settings. The policy is loaded only if the file has a setting."""
+        plain_layout = build_layout(columns)
+
+        def classify(cell: str) -> tuple[str, int] | None:
+            if not cell.strip().lower().startswith(_SETTING_PREFIX[:-1]):
+                return plain_layout.classify(cell)
+            self._load_schema()
+            return build_layout(self.setting_columns).classify(cell)
+
+        if any(name.startswith(_SETTING_PREFIX) for name in file.columns):
+            self._load_schema()
+        return TableReader(file, plain_layout._replace(columns=(*columns, *self.setting_columns), classify=classify))
+
+    def _load_schema(self) -> None:
+        if self._schema is None and (schema := load_settings_schema(self._config)) is not None:
+            self._schema, self.check_settings = schema, schema.check_changes
+            self.setting_columns = [_SETTING_PREFIX + name for name in schema.field_names]
+
+    def parse(self, record: TableRow) -> dict[str, Any]:
         """Return the fields of a row, or raise SipherdError."""
         cells = record.cells
         fields: dict[str, Any] = {x: without_null(cells[x]) for x in self._text_columns if x in cells}

@@ -8,7 +8,9 @@ from proxy.errors import SipherdError
 from workers.provisioning.changes import WriteRequest
 from workers.provisioning.csv_import import CsvImport
 from workers.provisioning.models import Alias
-from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.spreadsheet import TableReader, TableRow
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.table_header import build_layout
 from workers.provisioning.user_stores import AliasStore
 from workers.settings.sections import Config
 from workers.storage.aliases import UserAddress
@@ -22,17 +24,15 @@ class AliasImport(CsvImport):
 
     record_kind = "aliases"
 
-    def __init__(
-        self, data: bytes, encoding: str | None, config: Config, may_move: bool, is_forced: bool = False
-    ) -> None:
+    def __init__(self, file: TableFile, config: Config, may_move: bool, is_forced: bool = False) -> None:
         self._flags = {"move": may_move, "force": is_forced}
         self._owner_by_alias: dict[UserAddress, UserAddress] = {}
-        sheet = CsvFileReader(data, _COLUMNS, encoding, _SYNONYMS)
+        sheet = TableReader(file, build_layout(_COLUMNS, _SYNONYMS))
         if "user" not in sheet.columns:
             raise SipherdError("the header has no column user")
         super().__init__(sheet, config)
 
-    def _add_record(self, record: CsvRow) -> UserAddress:
+    def _add_record(self, record: TableRow) -> UserAddress:
         owner = self._parse_address(record, "user", "domain")
         alias = self._parse_address(record, "alias", "alias_domain", owner[1])
         if self._owner_by_alias.setdefault(alias, owner) != owner:

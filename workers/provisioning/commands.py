@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from heapq import nsmallest
 from itertools import chain, islice
-from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.csv_import import CsvImport
 from workers.provisioning.route_csv import RouteImport
-from workers.provisioning.store import ChangedRecords
-from workers.provisioning.table_stores import RouteStore
+from workers.provisioning.store import AccountEdit, ChangedRecords
+from workers.provisioning.table_files import TableFile
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.setup import filter_writable_database_urls
@@ -22,31 +23,43 @@ from workers.storage.subscribers import SubscriberWriteResult
 RECORDS_PER_MESSAGE: Final = 2_000  # a message must fit into a line of the control socket
 _MAX_RECORDS_CONFIRMED: Final = 50
 _MAX_ROUTES_CONFIRMED: Final = 5
-
-ImportT = TypeVar("ImportT")
+_MAX_EDITS_SHOWN: Final = 20
+DRY_RUN_TEXT: Final = "Nothing was changed, because this is a dry run."
 
 # Returns the JSON-RPC response, or None if the server is not running.
 CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
 
 
-def import_csv(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], CsvImport]) -> None:
-    """Import a file, or standard input for "-", into every database."""
-    records = _parse_file(file, parse)
+def import_csv(
+    config: Config, send: CommandSender, file: TableFile, parse: Callable[[TableFile], CsvImport], is_dry_run: bool
+) -> None:
+    """Import a file into every database, or print what that would change."""
+    with naming_file(file):
+        records = parse(file)
     for warning in records.warnings():
         warn(warning)
     committed: list[CommittedChange] = []
     try:
         for url in filter_writable_database_urls(config.storage.sql_urls):
-            database, changes = f"database {config.storage.urls.index(url)}", ChangedRecords()
-            try:
-                counts = records.write_to_database(url, changes)
-            except SipherdError as error:
-                raise SipherdError(f"nothing was imported into {database}: {error}") from None
-            committed.append(CommittedChange.from_changes(changes))
+            changes = ChangedRecords()
+            with _naming_database(config, url) as database:
+                counts = records.write_to_database(url, changes, is_dry_run)
             print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+            if is_dry_run:
+                print(*_describe_edits(changes.edits), DRY_RUN_TEXT, sep="\n")
+                return
+            committed.append(CommittedChange.from_changes(changes))
     finally:
         if committed:  # even if a later database has failed
             _apply_import(config, send, committed[0])
+
+
+def _describe_edits(edits: Collection[AccountEdit]) -> Iterator[str]:
+    """Yield a line for each of the first edits. Changes come before additions, because they can do more harm."""
+    for edit in nsmallest(_MAX_EDITS_SHOWN, edits, key=lambda each: (each.action.startswith("add"), each)):
+        yield f"  {edit.action} {edit.id}" + (f": {', '.join(edit.fields)}" if edit.fields else "")
+    if len(edits) > _MAX_EDITS_SHOWN:
+        yield f"  and {len(edits) - _MAX_EDITS_SHOWN:,} more"
 
 
 def _apply_import(config: Config, send: CommandSender, change: CommittedChange) -> None:
@@ -67,36 +80,58 @@ def _apply_import(config: Config, send: CommandSender, change: CommittedChange) 
             raise SipherdError(f"the import is stored, but not yet in effect: {response['error']['message']}")
 
 
-def import_routes(config: Config, send: CommandSender, file: str, parse: Callable[[bytes], RouteImport]) -> None:
-    """Replace a routing group in every database, and have the servers load it, even if a later database fails."""
-    routes, changes, is_stored = _parse_file(file, parse), ChangedRecords(), False
+def import_routes(config: Config, send: CommandSender, file: TableFile, group: int, is_dry_run: bool) -> None:
+    """Replace a routing group in every database, or print what that would change."""
+    with naming_file(file):
+        routes = RouteImport(file, config, group)
     for warning in routes.warnings:
         warn(warning)
+
+    def write(url: str, changes: ChangedRecords) -> None:
+        counts = routes.write_to_database(url, changes, is_dry_run)
+        print(f"database {config.storage.urls.index(url)}: {', '.join(f'{n} {name}' for name, n in counts.items())}.")
+
+    if is_dry_run:
+        write(next(filter_writable_database_urls(config.storage.sql_urls)), ChangedRecords())
+        print(DRY_RUN_TEXT)
+    else:
+        write_table(config, send, write)
+
+
+def write_table(config: Config, send: CommandSender, write: Callable[[str, ChangedRecords], object]) -> None:
+    """Call `write` with each database's URL, and have the servers load its table, even if a later database fails."""
+    changes, is_stored = ChangedRecords(), False
     try:
         for url in filter_writable_database_urls(config.storage.sql_urls):
-            database = f"database {config.storage.urls.index(url)}"
-            try:
-                counts, is_stored = routes.write_to_database(url, changes), True
-            except SipherdError as error:
-                raise SipherdError(f"nothing was imported into {database}: {error}") from None
-            print(f"{database}: {', '.join(f'{count} {outcome}' for outcome, count in counts.items())}.")
+            with _naming_database(config, url):
+                write(url, changes)
+            is_stored = True
     finally:
-        sample = CommittedChange(
-            table=RouteStore.table_name, record_ids=[*islice(changes.record_ids, _MAX_ROUTES_CONFIRMED)]
-        )
+        record_ids = [*islice(changes.record_ids, _MAX_ROUTES_CONFIRMED)]
+        sample = CommittedChange(table=changes.table, record_ids=record_ids, edits=sorted(changes.edits))
         response = send(config, APPLY_PROVISIONING_METHOD, sample.model_dump()) if is_stored else {}
         if response is None and config.cluster.is_clustering_enabled:
             warn("not yet in effect on the other nodes, because this node's server is not running")
     if response and "error" in response:
-        raise SipherdError(f"the routes are stored, but not yet in effect: {response['error']['message']}")
+        raise SipherdError(f"the change is stored, but not yet in effect: {response['error']['message']}")
 
 
-def _parse_file(file: str, parse: Callable[[bytes], ImportT]) -> ImportT:
-    data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+@contextmanager
+def naming_file(file: TableFile) -> Iterator[None]:
+    """Say in the errors of a file's parser that nothing was imported from it."""
     try:
-        return parse(data)
+        yield
     except SipherdError as error:
-        raise SipherdError(f"nothing was imported from {file}:\n{error}") from None
+        raise SipherdError(f"nothing was imported from {file.name}:\n{error}") from None
+
+
+@contextmanager
+def _naming_database(config: Config, url: str) -> Iterator[str]:
+    database = f"database {config.storage.urls.index(url)}"
+    try:
+        yield database
+    except SipherdError as error:
+        raise SipherdError(f"nothing was imported into {database}: {error}") from None
 
 
 def warn(warning: str) -> None:

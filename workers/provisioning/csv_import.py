@@ -22,12 +22,17 @@ from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.damaged_cells import check_name, without_null
 from workers.provisioning.models import HOST_REGEX
 from workers.provisioning.problems import ApiProblem
-from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.spreadsheet import TableReader, TableRow
 from workers.provisioning.store import ApiWriteOperation, BodyT, ChangedRecords
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress
-from workers.storage.setup import open_database, report_database_errors, run_in_db_transaction
+from workers.storage.setup import (
+    find_readable_database_url,
+    open_database,
+    report_database_errors,
+    run_in_db_transaction,
+)
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
     SubscriberWriteResult,
@@ -61,22 +66,50 @@ class TerminalProgressLine:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
-def parse_rows(sheet: CsvFileReader, parse_row: Callable[[CsvRow], None], progress: TerminalProgressLine) -> None:
+class CellError(SipherdError):
+    """The cell in a column of the current row is invalid or ambiguous."""
+
+    def __init__(self, column: str, reason: str) -> None:
+        super().__init__(reason)
+        self.column = column
+
+
+class RowErrors:
+    """Collects the first errors of a file, and counts the others."""
+
+    def __init__(self) -> None:
+        self._messages: list[str] = []
+        self._omitted_count = 0
+
+    def add(self, message: str) -> None:
+        """Add an error."""
+        if len(self._messages) < _MAX_REPORTED_PROBLEMS:
+            self._messages.append(message)
+        else:
+            self._omitted_count += 1
+
+    def raise_if_any(self) -> None:
+        """Raise one SipherdError that lists the errors."""
+        more = [f"{self._omitted_count:,} more lines have errors"] if self._omitted_count else []
+        if self._messages:
+            raise SipherdError("\n".join(self._messages + more))
+
+
+def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None], progress: TerminalProgressLine) -> None:
     """Call `parse_row` for each row, and then raise one SipherdError that lists its errors by line."""
-    errors = []
+    errors = RowErrors()
     try:
         for record in sheet.records():
             progress.show("Reading lines", record.line_number, sheet.line_count)
             try:
                 parse_row(record)
+            except CellError as error:
+                errors.add(f"line {record.line_number}, column {sheet.describe_column(error.column)}: {error}")
             except SipherdError as error:
-                errors.append(f"line {record.line_number}: {error}")
+                errors.add(f"line {record.line_number}: {error}")
     finally:
         progress.clear()
-    if omitted := len(errors[_MAX_REPORTED_PROBLEMS:]):
-        errors[_MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
-    if errors:
-        raise SipherdError("\n".join(errors))
+    errors.raise_if_any()
 
 
 class CsvImport(ABC):
@@ -86,16 +119,17 @@ class CsvImport(ABC):
 
     record_kind: str  # in the plural
 
-    def __init__(self, sheet: CsvFileReader, config: Config) -> None:
+    def __init__(self, sheet: TableReader, config: Config) -> None:
         self._csv_sheet = sheet
         self._config, self._progress = config, TerminalProgressLine()
         self._configured_domains = subscribers.local_domains(config)
-        self._served_domains = subscribers.read_served_domains(config, config.storage.sql_urls[0])
+        url = find_readable_database_url(config.storage.sql_urls)
+        self._served_domains = subscribers.read_served_domains(config, url)
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_address: dict[UserAddress, int] = {}
-        run_in_db_transaction(config.storage.sql_urls[0], self._read_domainless_users)
+        run_in_db_transaction(url, self._read_domainless_users)
         parse_rows(sheet, self._parse_row, self._progress)
 
     def warnings(self) -> list[str]:
@@ -116,16 +150,20 @@ class CsvImport(ABC):
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[SubscriberWriteResult]:
+    def write_to_database(
+        self, url: str, changes: ChangedRecords, is_dry_run: bool = False
+    ) -> Counter[SubscriberWriteResult]:
         """Write all records in one transaction, add those that have changed to `changes`, and count the outcomes.
 
-        If a record is rejected, raise a SipherdError with its line number.
+        If a record is rejected, raise a SipherdError with its line number. A dry run rolls the transaction back.
         """
         write = self._build_request()
         write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
                 added = write_records(connection, self._config, write, changes).created
+                if is_dry_run:
+                    connection.rollback()
         except ApiProblem as problem:
             line, _, field = problem.errors[0][0].partition(".")
             prefix = "".join(f"{each}: " for each in (line, field) if each.startswith(("line", "settings")))
@@ -148,7 +186,7 @@ class CsvImport(ABC):
         return ApiWriteOperation(record_id, body, (f"line {self._line_number_by_address[address]}",))
 
     @abstractmethod
-    def _add_record(self, record: CsvRow) -> UserAddress:
+    def _add_record(self, record: TableRow) -> UserAddress:
         """Parse a row and return its address, or raise SipherdError."""
 
     def _read_domainless_users(self, connection: Connection) -> list[str]:
@@ -158,9 +196,9 @@ class CsvImport(ABC):
         self._users_without_domain = set(names)
         return []
 
-    def _parse_row(self, record: CsvRow) -> None:
+    def _parse_row(self, record: TableRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.
-        if record.is_total:
+        if self._csv_sheet.is_total(record):
             self._add_warning("the row looks like a total and is skipped; to import it, write NAME@DOMAIN", record)
             return
         if record.is_commented_out:
@@ -172,7 +210,9 @@ class CsvImport(ABC):
             raise SipherdError("more cells than the header; quote values that contain the delimiter")
         self._line_number_by_address.setdefault(self._add_record(record), record.line_number)
 
-    def _parse_address(self, record: CsvRow, column: str, domain_column: str, default_domain: str = "") -> UserAddress:
+    def _parse_address(
+        self, record: TableRow, column: str, domain_column: str, default_domain: str = ""
+    ) -> UserAddress:
         """Return the address in `column`, which is NAME@DOMAIN or a name whose domain is in `domain_column`."""
         name, domain = without_null(record.cells[column]), without_null(record.cells.get(domain_column, ""))
         if not name:
@@ -202,13 +242,13 @@ class CsvImport(ABC):
             reason = f"the {column} contains a space, quote or control character"
             raise SipherdError(reason) from None
 
-    def _warn_of_unusual_characters(self, record: CsvRow, column: str) -> None:
+    def _warn_of_unusual_characters(self, record: TableRow, column: str) -> None:
         if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
             self._add_warning(f"the {column} has combining accents, which phones may not send that way", record)
         elif not unicodedata.is_normalized("NFKC", record.cells.get(column, "").strip()):
             self._add_warning(f"the {column} has look-alike characters, such as wide digits or no-break spaces", record)
 
-    def _add_warning(self, text: str, record: CsvRow) -> None:
+    def _add_warning(self, text: str, record: TableRow) -> None:
         if text:
             self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)
 

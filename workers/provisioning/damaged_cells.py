@@ -27,6 +27,16 @@ def is_formula_error(cell: str) -> bool:
     return _FORMULA_ERROR_PATTERN.fullmatch(cell) is not None
 
 
+def is_rounded_number(cell: str) -> bool:
+    """Return True for a number in exponent notation, such as 4.93E+11."""
+    return _ROUNDED_NUMBER_PATTERN.fullmatch(cell) is not None
+
+
+def is_reformatted_number(cell: str) -> bool:
+    """Return True for a whole number with thousands separators or decimal zeros."""
+    return _REFORMATTED_NUMBER_PATTERN.fullmatch(cell) is not None
+
+
 def without_null(cell: str) -> str:
     """Return a cell without surrounding space, or "" if it is an export's spelling of SQL's NULL."""
     return "" if _NULL_PATTERN.fullmatch(cell.strip()) else cell.strip()

@@ -21,7 +21,7 @@ from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_l
 
 MAX_RECORDS_PER_BATCH_REQUEST: Final = 1_000
 _MAX_ADDRESSES_PER_GROUP: Final = 1_000  # in one group
-_MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
+MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
 _MAX_INTEGER_VALUE: Final = 1_000_000
 
 HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
@@ -267,4 +267,4 @@ class Rule(RequestBody):
 class Route(RequestBody):
     """All rules of one routing group for one prefix."""
 
-    rules: list[Rule] = Field(min_length=1, max_length=_MAX_RULES_PER_ROUTE)
+    rules: list[Rule] = Field(min_length=1, max_length=MAX_RULES_PER_ROUTE)

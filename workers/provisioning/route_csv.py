@@ -1,4 +1,4 @@
-"""`sipherd db import-routes`: replaces the rules of one routing group by a rate deck in CSV."""
+"""`sipherd db import-routes`: replaces the rules of one routing group by those in a table."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from sqlalchemy import select
 
 from proxy.errors import SipherdError
 from workers.provisioning.csv_import import TerminalProgressLine, parse_rows
-from workers.provisioning.damaged_cells import check_name, without_null
-from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, Route, Rule
+from workers.provisioning.damaged_cells import check_name, is_reformatted_number, without_null
+from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, MAX_RULES_PER_ROUTE, Route, Rule
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
-from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.spreadsheet import TableReader, TableRow
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.table_header import build_layout
 from workers.provisioning.table_stores import RouteStore
 from workers.settings.sections import Config
 from workers.storage.gateway_rows import parse_prefix_column
@@ -26,6 +28,9 @@ _RULE_COLUMNS: Final = tuple(Rule.model_fields)
 _SYNONYMS: Final = {"gwlist": "gateways", "gateway": "gateways", "carriers": "gateways", "code": "prefix"}
 _LIST_SEPARATOR: Final = re.compile(r"[,;\s]+")
 _WORD_OR_RANGE: Final = re.compile(r"[A-Za-z]|[0-9]\s*[-\u2013]\s*[0-9]")  # such as NaN or 4915-4917
+_PREFIX_SEPARATOR: Final = re.compile(r"\s*[,;/|]\s*|\s+")
+_LONG_PREFIX: Final = re.compile(r"\+?[0-9]{4,61}")  # more than a country code, so it begins no prefix with spaces
+_COMMA_LIST: Final = re.compile(r"\+?[0-9]{1,61}(?:(?:, |; ?)\+?[0-9]{1,61})+")
 _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,9}")
 _MAX_PREFIX_CHARS: Final = 62
 _MAX_GROUP: Final = 999_999_999
@@ -33,16 +38,16 @@ _ROUTES_PER_STEP: Final = 2_000
 
 
 class RouteImport:
-    """A validated rate deck. The constructor raises SipherdError with the numbers of the invalid lines."""
+    """Validated routes. The constructor raises SipherdError with the numbers of the invalid lines."""
 
-    def __init__(self, data: bytes, encoding: str | None, config: Config, group: int) -> None:
+    def __init__(self, file: TableFile, config: Config, group: int) -> None:
         if not 0 <= group <= _MAX_GROUP:
             raise SipherdError(f"--group must be between 0 and {_MAX_GROUP}")
         self._config, self._group, self._progress = config, group, TerminalProgressLine()
         self._rules_by_prefix: dict[str, list[Rule]] = defaultdict(list)
         self._lines_by_prefix: dict[str, list[int]] = defaultdict(list)
         self._rule_by_cells: dict[tuple[str, ...], Rule] = {}  # most rows differ only in the prefix
-        sheet = CsvFileReader(data, ("prefix", *_RULE_COLUMNS), encoding, _SYNONYMS)
+        sheet = self._sheet = TableReader(file, build_layout(("prefix", *_RULE_COLUMNS), _SYNONYMS))
         self.warnings = sheet.warnings
         if "gateways" not in sheet.columns:
             raise SipherdError("the header has no column gateways")
@@ -50,7 +55,7 @@ class RouteImport:
         if not self._rules_by_prefix:
             raise SipherdError("the file has a header but no routes, and would remove all routes of the group")
 
-    def write_to_database(self, url: str, changes: ChangedRecords) -> Counter[str]:
+    def write_to_database(self, url: str, changes: ChangedRecords, is_dry_run: bool = False) -> Counter[str]:
         """Replace the group's routes in one transaction, and count the added, changed, unchanged and removed ones."""
         entries = [
             ApiWriteOperation(f"{self._group}/{prefix}", Route.model_construct(rules=rules), (prefix,))
@@ -58,7 +63,11 @@ class RouteImport:
         ]
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-                return self._replace_routes(RouteStore(connection, self._config, changes), entries)
+                counts = self._replace_routes(RouteStore(connection, self._config, changes), entries)
+                changes.table = RouteStore.table_name
+                if is_dry_run:
+                    connection.rollback()
+                return counts
         except ApiProblem as problem:
             raise SipherdError(self._describe(problem)) from None
         finally:
@@ -92,22 +101,41 @@ class RouteImport:
                 return f"line {self._lines_by_prefix[place[1]][int(place[2] or 0)]}: {reason}"
         return str(problem)
 
-    def _parse_row(self, row: CsvRow) -> None:
-        if row.is_total or (row.is_commented_out and not re.fullmatch(r"#[0-9*#]+", row.cells["prefix"].strip())):
+    def _parse_row(self, row: TableRow) -> None:
+        is_comment = row.is_commented_out and not re.fullmatch(r"#[0-9*#]+", row.cells["prefix"].strip())
+        if is_comment or self._sheet.is_total(row):
             self.warnings.append(f"line {row.line_number} is skipped as a total or a comment")
             return
         if row.has_extra_cells:
             raise SipherdError("more cells than the header; quote the list of gateways, or separate it by spaces")
-        prefix = _parse_prefix(without_null(row.cells["prefix"]))
+        prefixes = _parse_prefixes(without_null(row.cells["prefix"]))
         cells = tuple(without_null(row.cells.get(name, "")) for name in _RULE_COLUMNS)
         rule = self._rule_by_cells.get(cells) or self._rule_by_cells.setdefault(cells, _parse_rule(cells))
+        for prefix in prefixes:
+            self._add_rule(prefix, rule, row)
+
+    def _add_rule(self, prefix: str, rule: Rule, row: TableRow) -> None:
         for earlier, line in zip(self._rules_by_prefix[prefix], self._lines_by_prefix[prefix], strict=True):
             if earlier == rule:
                 return
             if (earlier.priority, earlier.timerec) == (rule.priority, rule.timerec):
                 raise SipherdError(f"line {line} has the same prefix and priority: list all gateways in one line")
+        if len(self._rules_by_prefix[prefix]) == MAX_RULES_PER_ROUTE:
+            raise SipherdError(f"a prefix may have at most {MAX_RULES_PER_ROUTE} rules")
         self._rules_by_prefix[prefix].append(rule)
         self._lines_by_prefix[prefix].append(row.line_number)
+
+
+def _parse_prefixes(cell: str) -> list[str]:
+    """Return the prefixes in a cell. They keep their + or 00, because a rule matches the Request-URI as it is."""
+    items = [item.strip() for item in _PREFIX_SEPARATOR.split(cell)]
+    if len(items) == 1 or is_reformatted_number(cell):
+        return [_parse_prefix(cell)]
+    if all(map(_LONG_PREFIX.fullmatch, items)) or _COMMA_LIST.fullmatch(cell):
+        return items
+    if cell.startswith("+") and cell.replace(" ", "")[1:].isdecimal():  # such as +41 7
+        return [_parse_prefix(cell)]
+    raise SipherdError(f"prefix {cell!r} is ambiguous: write its digits only, and each in its own line")
 
 
 def _parse_prefix(cell: str) -> str:

@@ -1,24 +1,18 @@
-"""Reads CSV as spreadsheets save it, and writes CSV that is safe to open in one."""
+"""Reads tables as people and spreadsheets save them, and writes CSV that is safe to open in a spreadsheet."""
 
 from __future__ import annotations
 
 import csv
-import io
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from itertools import islice
-from json import detect_encoding
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TextIO
 
-from proxy.errors import SipherdError
 from workers.provisioning.damaged_cells import is_formula_error
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.table_header import TableLayout, find_header
 
-_CSV_DELIMITERS: Final = ",;\t|"
 _MAX_LABEL_CHARACTERS: Final = 100
-_MAX_LINES_ABOVE_HEADER: Final = 50
-_EXCEL_DEFAULT_CSV_ENCODING: Final = "cp1252"  # what Excel saves as "CSV" in western locales
-_WORKBOOK_FILE_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
+_FILE_MARKS: Final = "\ufeff\x1a"  # concatenated files keep their byte order marks, and DOS' end of file
 
 # A spreadsheet evaluates a cell that starts with one of these characters. It may also start a new
 # cell at a semicolon or tab, whatever delimiter the file has. An apostrophe in front prevents the
@@ -34,7 +28,6 @@ _EXCEL_TEXT_FORMULA_PATTERN: Final = re.compile(r'="([^"]*)"')
 _COMMENT_MARKS: Final = ("#", "//", "--")
 # An apostrophe in front keeps a row's first cell from starting a comment; "--" gets one as a formula.
 _COMMENT_LIKE_PATTERN: Final = re.compile(r"'*(?:#|//)")
-_NON_ALPHANUMERIC_PATTERN: Final = re.compile(r"[\W_]")
 # The labels that spreadsheets and people give to a row of totals, possibly after a group's name or with a count.
 _TOTAL_LABEL_PATTERN: Final = re.compile(
     r"(?:[^@]* )?(?:(?:sub-?|sous-|grand)?tota(?:l[est]?|al)|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|anzahl"
@@ -45,141 +38,81 @@ _TOTAL_LABEL_PATTERN: Final = re.compile(
 _TOTAL_VALUE_PATTERN: Final = re.compile(r"[\d\s.,'%$€£-]{0,20}|\d+ [^\W\d]+|=[A-Z]+\(.*\)")
 
 
-class CsvRow(NamedTuple):
-    """One data row of a CSV file.
-
-    It holds the row's first line number, the cells of the known columns, whether the row has
-    more cells than the header, whether it starts like a comment, and whether it is a row of totals.
-    """
+class TableRow(NamedTuple):
+    """One data row of a table."""
 
     line_number: int
-    cells: dict[str, str]
-    has_extra_cells: bool
+    cells: dict[str, str]  # those of the known columns
+    has_extra_cells: bool  # more than the header
     is_commented_out: bool
-    is_total: bool
+    stripped_cells: list[str]  # of all columns
 
 
-class CsvFileReader:
-    """A CSV file with a header row, from which only the given `columns` are read.
+class TableReader:
+    """A CSV file or a workbook's sheet, from which the columns of a layout are read.
 
-    The first of `columns` is mandatory. Raises SipherdError if the file is not text or has no
-    header. `warnings` lists what was assumed or ignored. `synonyms` maps other header names to columns.
+    The constructor raises SipherdError if the file cannot be read or has no header. `warnings` lists what was assumed
+    or ignored.
     """
 
-    def __init__(
-        self, data: bytes, columns: Sequence[str], encoding: str | None = None, synonyms: Mapping[str, str] = {}
-    ) -> None:
-        self.warnings: list[str] = []
-        self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
-        self._columns_by_normalized_name = {_NON_ALPHANUMERIC_PATTERN.sub("", name.lower()): name for name in columns}
-        self._synonyms, self._name_column = synonyms, columns[0]
-        self._header_index, self._delimiter, self._header = self._find_header(columns[0])
-        self._column_positions = self._locate_columns()
+    def __init__(self, file: TableFile, layout: TableLayout) -> None:
+        self.header = find_header(file, layout)
+        self.line_count = self.header.sheet.row_count
+        self.warnings = [*self.header.sheet.warnings]
+        self._has_header = file.has_header
+        self._positions = {name: positions[0] for name, positions in self.header.matches.items()}
+        self._key_position = next(self._positions[name] for name in layout.key_columns if name in self._positions)
+        unused = (cell.strip() for x, cell in enumerate(self.header.cells) if x not in self._positions.values())
+        if unknown := [repr(cell) for cell in unused if cell]:
+            self.warnings.append(f"unknown columns are ignored: {', '.join(unknown)}")
 
     @property
     def columns(self) -> Collection[str]:
-        """The names of the expected columns that are present in the CSV file's header row."""
-        return self._column_positions.keys()
+        """The names of the layout's columns that the file has."""
+        return self._positions.keys()
 
     @property
     def first_column(self) -> str:
-        """The name of the leftmost column, or "" if it is not an expected one."""
-        return self._column_of(self._header[0])
+        """The name of the leftmost column, or "" if it is not in the layout."""
+        return next((name for name, position in self._positions.items() if position == 0), "")
 
-    @property
-    def line_count(self) -> int:
-        """The number of lines in the file."""
-        return len(self._lines)
+    def get_heading(self, column: str) -> str:
+        """Return a column's cell in the header, or ""."""
+        return "".join(self.header.cells[self._positions[column] :][:1]) if column in self._positions else ""
 
-    def records(self) -> Iterator[CsvRow]:
+    def describe_column(self, column: str) -> str:
+        """Return where a column is in the file, such as `C (Rate)`."""
+        return self.header.describe_position(self._positions[column])
+
+    def records(self) -> Iterator[TableRow]:
         """Yield the data rows, skipping empty rows, comments and repeated headers."""
-        header, first_line = self._header, self._header_index + 2
-        # "a, b, c": if the header has a space after each delimiter, so have the rows
-        has_padding = all(cell.startswith(" ") for cell in header[1:]) and header[0][:1] != " "
-        lines = islice(self._lines, first_line - 1, None)
-        reader = csv.reader(lines, delimiter=self._delimiter, skipinitialspace=has_padding, strict=True)
-        named_columns = {index for index, cell in enumerate(header) if cell.strip()}
+        header = [cell.strip().strip(_FILE_MARKS) for cell in self.header.cells]
+        positions = [*self._positions.items()]
         # A blank header cell on the left is a row index; on the right it is a trailing delimiter.
-        width, stripped_header = max(named_columns) + 1, [cell.strip() for cell in header]
-        line = first_line
-        try:
-            for row in reader:
-                stripped = [cell.strip().lstrip("\ufeff") for cell in row]
-                first = "".join(stripped[:1])
-                is_comment = first.startswith(_COMMENT_MARKS) and not is_formula_error(first)
-                if any(stripped[1:] if is_comment else stripped) and stripped != stripped_header:
-                    if _COMMENT_LIKE_PATTERN.match(row[0]):
-                        row[0] = row[0].removeprefix("'")
-                    row += [""] * (width - len(row))
-                    cells = {name: _unescape(row[position]) for name, position in self._column_positions.items()}
-                    yield CsvRow(line, cells, any(stripped[width:]), is_comment, self._is_total(stripped))
-                line = first_line + reader.line_num
-        except csv.Error as error:
-            raise SipherdError(f"line {line}: check the quotation marks ({error})") from None
+        width = 1 + max(*self._positions.values(), *(index for index, cell in enumerate(header) if cell), 0)
+        for line, row in self.header.sheet.read_rows(self.header.line_index):
+            stripped = [*map(str.strip, row)] or [""]
+            first = stripped[0] = stripped[0].strip(_FILE_MARKS)
+            is_comment = first.startswith(_COMMENT_MARKS) and not is_formula_error(first)
+            if stripped == header or not any(stripped[1:] if is_comment else stripped):
+                continue
+            if first.startswith("'") and _COMMENT_LIKE_PATTERN.match(row[0]):
+                row[0] = row[0].removeprefix("'")
+            if len(row) < width:
+                row += [""] * (width - len(row))
+            cells = {name: _unescape(row[position]) for name, position in positions}
+            yield TableRow(line, cells, self._has_header and any(stripped[width:]), is_comment, stripped)
 
-    def _is_total(self, cells: list[str]) -> bool:
+    def is_total(self, row: TableRow) -> bool:
         """Return True for a row that has a label such as "Total", and otherwise only numbers."""
+        cells = row.stripped_cells
         texts = [index for index, cell in enumerate(cells) if not _TOTAL_VALUE_PATTERN.fullmatch(cell)]
-        if len(texts) != 1 or texts[0] == self._column_positions.get("password"):
+        if len(texts) != 1 or texts[0] == self._positions.get("password"):
             return False
-        name = dict(enumerate(cells)).get(self._column_positions[self._name_column], "")
+        name = dict(enumerate(cells)).get(self._key_position, "")
         if name.isdecimal() and float(name) > self.line_count:  # no count, but the extension of "Total Ltd"
             return False
         return _TOTAL_LABEL_PATTERN.fullmatch(cells[texts[0]][:_MAX_LABEL_CHARACTERS]) is not None
-
-    def _decode(self, data: bytes, encoding: str | None) -> str:
-        if data.startswith(_WORKBOOK_FILE_MAGIC_BYTES):
-            raise SipherdError("this is a workbook; save it as CSV UTF-8")
-        try:
-            return data.decode(encoding or detect_encoding(data)).lstrip("\ufeff").rstrip("\x1a")
-        except LookupError:
-            raise SipherdError(f'unknown encoding "{encoding}"') from None
-        except UnicodeError as error:
-            line = data.count(b"\n", 0, getattr(error, "start", 0)) + 1
-        if not encoding and detect_encoding(data) == "utf-8":
-            with suppress(UnicodeError):
-                text = data.decode(_EXCEL_DEFAULT_CSV_ENCODING)
-                self.warnings.append(
-                    f"line {line} is not UTF-8, so the file was read as Windows-1252; "
-                    "if that is wrong, import it again with --encoding"
-                )
-                return text
-        raise SipherdError(f"line {line} has invalid characters; name the encoding with --encoding")
-
-    def _find_header(self, required: str) -> tuple[int, str, list[str]]:
-        """Find the CSV header row and return its line index, delimiter and cells.
-
-        A row counts as the header if it names the `required` column and another known one.
-        """
-        for index, line in enumerate(self._lines[: _MAX_LINES_ABOVE_HEADER + 1]):
-            for delimiter in _CSV_DELIMITERS:
-                with suppress(csv.Error):
-                    cells = next(csv.reader([line], delimiter=delimiter), [])
-                    known_columns = {self._column_of(cell) for cell in cells} - {""}
-                    if required in known_columns and len(known_columns) > 1:
-                        return index, delimiter, cells
-        other_columns = ", ".join(name for name in self._columns_by_normalized_name.values() if name != required)
-        raise SipherdError(f"no header found; it needs {required} and any of {other_columns}")
-
-    def _locate_columns(self) -> dict[str, int]:
-        positions: dict[str, int] = {}
-        unknown = []
-        for index, cell in enumerate(self._header):
-            name = self._column_of(cell)
-            if name in positions:
-                raise SipherdError(f"line {self._header_index + 1}: column {name} occurs twice")
-            if name:
-                positions[name] = index
-            elif cell.strip():
-                unknown.append(repr(cell.strip()))
-        if unknown:
-            self.warnings.append(f"unknown columns are ignored: {', '.join(unknown)}")
-        return positions
-
-    def _column_of(self, cell: str) -> str:
-        """Return the column that a header cell names, ignoring case and punctuation, or ""."""
-        name = _NON_ALPHANUMERIC_PATTERN.sub("", cell.lower())
-        return self._columns_by_normalized_name.get(name) or self._synonyms.get(name, "")
 
 
 def _unescape(cell: str) -> str:

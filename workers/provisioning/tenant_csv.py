@@ -12,8 +12,9 @@ from workers.provisioning.changes import WriteRequest
 from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import without_null
 from workers.provisioning.models import HOST_REGEX, Tenant
-from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.spreadsheet import TableRow
 from workers.provisioning.store import RecordJson
+from workers.provisioning.table_files import TableFile
 from workers.provisioning.tenant_store import TenantStore
 from workers.settings.sections import Config
 from workers.storage.aliases import UserAddress
@@ -27,12 +28,12 @@ class TenantImport(CsvImport):
 
     record_kind = "tenants"
 
-    def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
-        self._cells = AccountCells(data, config, ("name", "number"), ("suspended",))
+    def __init__(self, file: TableFile, config: Config) -> None:
+        self._cells = AccountCells(config, ("name", "number"), ("suspended",))
         self._tenants: dict[UserAddress, Tenant] = {}
-        super().__init__(CsvFileReader(data, (*_COLUMNS, *self._cells.setting_columns), encoding), config)
+        super().__init__(self._cells.open_table(file, _COLUMNS), config)
 
-    def _add_record(self, record: CsvRow) -> UserAddress:
+    def _add_record(self, record: TableRow) -> UserAddress:
         domain = without_null(record.cells["domain"])
         if len(domain) > MAX_NAME_CHARS or not re.fullmatch(HOST_REGEX, domain):
             raise SipherdError("the domain is not a host name such as example.com")

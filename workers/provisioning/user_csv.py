@@ -19,7 +19,8 @@ from workers.provisioning.changes import WriteRequest
 from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import check_password, is_password_placeholder, without_null
 from workers.provisioning.models import User
-from workers.provisioning.spreadsheet import CsvFileReader, CsvRow
+from workers.provisioning.spreadsheet import TableRow
+from workers.provisioning.table_files import TableFile
 from workers.provisioning.user_stores import ImportedUser, UserStore
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -48,11 +49,11 @@ class UserImport(CsvImport):
 
     record_kind = "users"
 
-    def __init__(self, data: bytes, encoding: str | None, config: Config, is_forced: bool = False) -> None:
+    def __init__(self, file: TableFile, config: Config, is_forced: bool = False) -> None:
         self._is_forced = is_forced
         self._users: dict[UserAddress, ImportedUser] = {}
-        self._cells = AccountCells(data, config, _TEXT_COLUMNS, USER_FLAGS)
-        sheet = CsvFileReader(data, (*_USER_CSV_COLUMNS, *self._cells.setting_columns), encoding)
+        self._cells = AccountCells(config, _TEXT_COLUMNS, USER_FLAGS)
+        sheet = self._cells.open_table(file, _USER_CSV_COLUMNS)
         self._has_credentials = not set(CREDENTIAL_COLUMNS).isdisjoint(sheet.columns)
         self._trunk_columns = [column for column in TRUNK_COLUMNS if column in sheet.columns]
         if {*CREDENTIAL_COLUMNS, *_TEXT_COLUMNS, *TRUNK_COLUMNS, *self._cells.setting_columns}.isdisjoint(
@@ -65,7 +66,7 @@ class UserImport(CsvImport):
         entries = [self._build_entry(*each) for each in self._users.items()]
         return WriteRequest(UserStore, entries, check_settings=self._cells.check_settings)
 
-    def _add_record(self, record: CsvRow) -> UserAddress:
+    def _add_record(self, record: TableRow) -> UserAddress:
         key = self._parse_address(record, "username", "domain")
         lists = {column: split_list(without_null(record.cells[column])) for column in self._trunk_columns}
         fields = {**lists, **self._cells.parse(record), "force": self._is_forced}
@@ -79,10 +80,10 @@ class UserImport(CsvImport):
         return key
 
     @staticmethod
-    def _has_empty_credentials(record: CsvRow) -> bool:
+    def _has_empty_credentials(record: TableRow) -> bool:
         return not any(without_null(record.cells.get(column, "")).strip() for column in CREDENTIAL_COLUMNS)
 
-    def _parse_credentials(self, record: CsvRow) -> dict[str, Any]:
+    def _parse_credentials(self, record: TableRow) -> dict[str, Any]:
         """Return the field for a row's password, or else for its hashes. Raise SipherdError if neither is valid."""
         password = record.cells.get("password", "")
         if password.strip() and not is_password_placeholder(password):
