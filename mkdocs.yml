@@ -63,6 +63,7 @@ nav:
       - SIP trunking: trunking.md
       - Trunks for business customers: business-trunks.md
       - Least-cost routing (LCR): lcr.md
+      - Routing rules: routing-rules.md
       - PBX edge proxy: edge-proxy.md
       - Asterisk: asterisk.md
       - FreeSWITCH: freeswitch.md

@@ -49,7 +49,7 @@ USED_ELSEWHERE = {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
         "modparam_lines", "records_needing_full_write", "subscribe_cseq",
         "priority_and_row_index", "workers_percent",
-        "has_no_gaps", "known_rows_after_write", "original_name",
+        "has_no_gaps", "known_rows_after_write", "original_name", "rate_decks",
     },
     "only tests use them": {
         "rejected_lookup_count",

@@ -5,7 +5,8 @@
 Both servers register the same phones at the same time, so that their transactions conflict. Then
 the database nodes are killed in turn, and finally all but one. Every REGISTER that got a 200 must
 be in the table, in write-through and in sql-only mode, and a binding confirmed by one server must
-be visible to the other.
+be visible to the other. With all database servers listed, an import must store each row once, also
+while the first server is down.
 
 Requires the Debian packages mariadb-server, galera-4, haproxy and rsync.
 """
@@ -13,6 +14,7 @@ Requires the Debian packages mariadb-server, galera-4, haproxy and rsync.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import select
@@ -208,6 +210,13 @@ _SIP_RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq
 STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
 REGISTER_RESPONSE_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_TIMEOUT_S = 60.0
+_IMPORTED_ROWS = 5_000
+_IMPORT_HEADER = "prefix,gateways,price,username,password\n"
+_COUNT_QUERY_BY_IMPORT = {
+    "import-routes": "SELECT count(*) FROM dr_rules",
+    "import": "SELECT count(*) FROM subscriber WHERE username LIKE '{}%'",
+    "import-rates --complete north": "SELECT sum(prefixes) FROM sipherd_rate_decks WHERE part = 0",
+}
 
 
 def _create_phone_for_node(node: StorageNode) -> Phone:
@@ -375,6 +384,33 @@ def _check_storage_mode(directory: Path, cluster: GaleraCluster, mode: str, args
     return failures
 
 
+def _check_imports(directory: Path, cluster: GaleraCluster) -> list[str]:
+    """Import routes, users and a rate deck with all servers listed, and return the failures."""
+    config, failures = directory / "imports.toml", []
+    urls = json.dumps([node.url("sipherd") for node in cluster.nodes])
+    config.write_text(
+        f'[node]\nruntime_dir = "var"\ndomains = ["example.com"]\n[storage]\nurls = {urls}\npolicy = "round-robin"\n'
+        '[gateways.routed]\ntable = "dr_gateways"\n'
+    )
+    last = cluster.nodes[-1]
+    last.execute_sql("INSERT INTO dr_gateways (gwid, address) VALUES ('north', '127.0.0.8')", "sipherd")
+    for state, prefix in (("all servers up", 49), ("first server down", 33)):
+        if prefix == 33:
+            cluster.kill_node(0)
+            wait_for(lambda: last.wsrep_status("cluster_size") == str(len(cluster.nodes) - 1), RECOVERY_TIMEOUT_S)
+        text = "".join(f"{prefix}{number},north,0.01,{prefix}{number},secret\n" for number in range(_IMPORTED_ROWS))
+        for words, query in _COUNT_QUERY_BY_IMPORT.items():
+            cluster.wait_synced()
+            command = [sys.executable, "-m", "sipherd", "db", *words.split(), "-", "-c", str(config)]
+            result = subprocess.run(command, input=_IMPORT_HEADER + text, text=True, capture_output=True, check=False)
+            count = last.execute_sql(f"SET wsrep_sync_wait = 1; {query.format(prefix)}", "sipherd").strip()
+            print(f"db {words}, {state}: exit status {result.returncode}, {count} of {_IMPORTED_ROWS} rows", flush=True)
+            if result.returncode or count != str(_IMPORTED_ROWS):
+                failures.append(f"db {words}, {state}: {count} rows; {result.stderr}")
+    cluster.restart_node(0)
+    return failures
+
+
 def main() -> int:
     """Run the test, print the failures and return the exit status."""
     parser = build_option_parser(__doc__, seconds=10.0, users=40, deaths=3, idle=3_600.0)
@@ -389,6 +425,7 @@ def main() -> int:
         failures = [
             message for mode in STORAGE_MODES for message in _check_storage_mode(directory, cluster, mode, args)
         ]
+        failures += _check_imports(directory, cluster)
     finally:
         cluster.stop()
         shutil.rmtree(directory, ignore_errors=True)

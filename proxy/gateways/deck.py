@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from proxy.dialog.billing.rate import Rate
@@ -16,6 +17,7 @@ from proxy.dialog.billing.rate import Rate
 MAX_PREFIX_DIGITS: Final = 15  # E.164
 PRICE_BITS: Final = 44
 MAX_DISTINCT_TERMS: Final = 1 << (64 - PRICE_BITS)
+TYPICAL_CALL_MS: Final = 180_000  # rates are compared by the cost of such a call, so that a connection fee counts
 
 PRICED: Final = 0
 BLOCKED: Final = 1  # the carrier takes no calls to the prefix
@@ -82,6 +84,10 @@ class Deck:
             deck.destination_indexes.append(destination_indexes.setdefault(destination, len(destination_indexes)))
         deck.terms, deck.destinations = [*terms_indexes], [*destination_indexes]
         return deck
+
+    def count_prefixes(self) -> int:
+        """Return the number of different prefixes."""
+        return sum(1 for _ in groupby(self.keys))
 
     def __len__(self) -> int:
         return len(self.keys)

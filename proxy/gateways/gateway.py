@@ -56,6 +56,7 @@ class GatewayEntry(NamedTuple):
     user: str = ""  # replaces the dialled number in the Request-URI
     sources: tuple[str, ...] = ()  # further networks that it sends requests from
     domain_uri: str = ""  # names the gateway in Request-URIs if `uri` is its outbound proxy
+    carrier: str = ""  # the name of its rate deck
 
     @property
     def call_limits_by_resource(self) -> dict[str, int]:

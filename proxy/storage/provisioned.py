@@ -53,6 +53,7 @@ DIALPLAN_TABLE: Final = "dialplan"  # a default too, but older versions lack it 
 ADDED_DIALPLAN_KEY_COLUMNS: Final = ("dpid", "pr")
 ADDED_TABLE_MARK: Final = "+"
 TENANTS_TABLE: Final = "sipherd_tenants"  # replicated whenever the users are
+RATE_DECKS_TABLE: Final = "sipherd_rate_decks"  # replicated whenever any table is
 
 
 class TableGroups(NamedTuple):
@@ -64,11 +65,12 @@ class TableGroups(NamedTuple):
     main: tuple[str, ...]
     added: tuple[str, ...]
     tenants: tuple[str, ...]
+    rate_decks: tuple[str, ...]
 
 
 def group_replicated_tables(setting: Sequence[str]) -> TableGroups:
     """Split `[cluster] provisioned` into its groups."""
-    setting = [name for name in setting if name.removeprefix(ADDED_TABLE_MARK) != TENANTS_TABLE]
+    setting = [name for name in setting if name.removeprefix(ADDED_TABLE_MARK) not in (TENANTS_TABLE, RATE_DECKS_TABLE)]
     main = tuple(name for name in setting if not name.startswith(ADDED_TABLE_MARK))
     added = [name.removeprefix(ADDED_TABLE_MARK) for name in setting if name.startswith(ADDED_TABLE_MARK)]
     if added:
@@ -76,7 +78,7 @@ def group_replicated_tables(setting: Sequence[str]) -> TableGroups:
     if set(main) == set(DEFAULT_REPLICATED_TABLES):
         added.append(DIALPLAN_TABLE)
     tenants = (TENANTS_TABLE,) if "subscriber" in main else ()
-    return TableGroups(main, tuple(sorted(set(added) - set(main))), tenants)
+    return TableGroups(main, tuple(sorted(set(added) - set(main))), tenants, (RATE_DECKS_TABLE,) if main else ())
 
 
 def list_replicated_tables(setting: Sequence[str]) -> list[str]:

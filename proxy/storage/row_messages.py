@@ -40,6 +40,8 @@ ROW_SYNC_RESPONSE: Final = 3
 ADDED_TABLES_PREFIX: Final = b"\x04"  # precedes any of these about the added tables
 TENANTS_PREFIX: Final = b"\x05"  # and this one, about the tenants
 WRITTEN_ROWS: Final = 6
+RATE_DECKS_PREFIX: Final = b"\x07"
+GROUP_PREFIXES: Final = (b"", ADDED_TABLES_PREFIX, TENANTS_PREFIX, RATE_DECKS_PREFIX)  # in the order of `TableGroups`
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")

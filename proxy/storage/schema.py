@@ -194,6 +194,20 @@ tenants_table = _table(
     UniqueConstraint("domain", name="tenant_idx"),
     Index("tenant_number_idx", "number"),
 )
+# Not in OpenSIPS: the compressed parts of each carrier's rate deck (`workers/storage/rate_decks.py`).
+rate_decks_table = _table(
+    "sipherd_rate_decks",
+    _id_column(),
+    _text_column("part_key", 64, None),  # replication finds a row by the first column of its key alone
+    _text_column("carrier", 64, None),
+    _text_column("revision", 48, None),
+    _number_column("part", None),
+    _number_column("parts", None),
+    _number_column("prefixes", None),
+    _text_column("currency", 3),
+    Column("data", Text, nullable=False),
+    UniqueConstraint("part_key", name="rate_deck_part_idx"),
+)
 uri_table = _table(
     "uri",
     _id_column(),

@@ -29,6 +29,7 @@ from sipherd.backup.service_files import complete_service_files
 from sipherd.backup.table_dump import TABLE_CLASS_BY_ID, list_table_files, load_table, read_dump
 from workers.cdrs.reader import CdrReader
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE
+from workers.runtime.rate_tables import RATE_FILE_PATTERN
 from workers.settings.file import load_config
 from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.secret_values import NeededSecrets
@@ -54,6 +55,7 @@ _DATABASE_CACHES: Final = (
     RELEASED_TRUNKS_FILE,
     FINGERPRINT_FILE,
     "gateways-*.book",
+    RATE_FILE_PATTERN,
 )
 _MIRROR_BY_TABLE_ID: Final = {
     table_ids.LOCATION_TABLE_ID: schema.location_table,

@@ -17,6 +17,7 @@ from proxy.errors import SipherdError
 from sipherd.cli import quick_commands
 from sipherd.cli.cdr_subcommands import CDR_SUBCOMMANDS
 from sipherd.cli.cluster_subcommands import CLUSTER_SUBCOMMANDS
+from sipherd.cli.rate_subcommands import RATE_SUBCOMMANDS
 from sipherd.cli.setup_subcommands import SETUP_SUBCOMMANDS
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
 from sipherd.cli.table_arguments import TABLE_ARGUMENTS, read_table_file
@@ -559,6 +560,7 @@ def db_import_routes(dry_run: bool, group: int, config: Path, **table: Any) -> N
     commands.import_routes(settings, send_if_running, read_table_file(**table), group, dry_run)
 
 
+COMMANDS.extend(RATE_SUBCOMMANDS)
 
 
 @register_subcommand("db export", CONFIG_ARGUMENT)

@@ -22,6 +22,7 @@ from workers.runtime.gateway_pools import read_pool_addresses, write_pool_addres
 from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
+from workers.runtime.rate_tables import RATE_FILE_PATTERN
 from workers.runtime.revision import SUPERVISOR_PROCESS_TABLE_ROW, ConfigReloadCoordinator, ConfigRevision
 from workers.settings.sections import Config
 from workers.system.stream_listeners import StreamListener, stream_endpoints
@@ -120,6 +121,8 @@ def _fill_tables(tables: SharedTables, snapshot: NodeSnapshot, directory: Path) 
     write_pool_addresses(directory, read_pool_addresses(runtime_dir))
     if version := snapshot.route_table_version:
         shutil.copy(gateway_snapshot_path(runtime_dir, version), directory)
+        for path in runtime_dir.glob(RATE_FILE_PATTERN):
+            (directory / path.name).symlink_to(path.absolute())
         tables.gateways.publish_gateway_list_version(version)
     if tables.dialog_profiles is not None:
         for key, calls in snapshot.memory.calls_by_profile_key.items():  # as a peer's, which need no dialog records

@@ -27,7 +27,7 @@ FAULTS = [((), True), ((502,), True), ((503,), True), ((100,), True), ((603,), F
 
 
 def find_snippets():
-    for page in (DOCS / name for name in ("gateways.md", "trunking.md", "lcr.md", "reference/policy-api.md")):
+    for page in (DOCS / name for name in ("gateways.md", "trunking.md", "routing-rules.md", "reference/policy-api.md")):
         for text in re.findall(r"(?ms)^```(?:python|text)\n(.*?)^```", page.read_text()):
             if TO_CARRIERS.search(text) and not NO_PLAIN_ROUTING.search(text):
                 yield pytest.param(text, id=f"{page.stem}: {text.splitlines()[0][:50]}")

@@ -118,7 +118,7 @@ def change(server: Server, *statements: str) -> None:
 
 
 def test_lcr_rows_in_the_manual_give_the_printed_route(make_server):
-    page = (SOURCES / "docs/lcr.md").read_text()
+    page = (SOURCES / "docs/routing-rules.md").read_text()
     rows = re.search(r"(?s)```sql\n(.*?)```", page)[1]
     number, printed = re.search(r"\$ sipherd ctl dr_number_routing (\d+)\n((?: {4}.*\n)+)", page).groups()
     server = make_server(SETTINGS + TABLES, "sip", ROUTED)

@@ -17,6 +17,8 @@ from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
 from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
+from tests.support.rate_decks import build_workbook
+from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.spreadsheet import TableReader, write_csv
 from workers.provisioning.table_files import TableFile
 from workers.provisioning.table_header import build_layout
@@ -189,6 +191,32 @@ def test_database_error_in_a_late_row_rolls_everything_back(db, engine, rows):
     with pytest.raises(SipherdError):
         db.load(f"username,ha1\nalice,{'a' * 32}\n{users}last,{1:032}\n")
     assert rows(USERS) == before
+
+
+def test_workbook_with_its_own_headers_is_previewed_and_imported(db, rows):
+    db.load(PLAIN)
+    before, mapping = rows(USERS), ("--column", "username=Login", "--column", "password=C")
+    users = [["alice", "", "new"], [1001, "", 1234], ["007", "", "0123"]]
+    workbook = build_workbook(Users=[["Customers"], ["Login", "Domain", "PIN"], *users])
+    counts, *edits, _ = db.load(workbook, *mapping, "--dry-run")[0].splitlines()
+    assert counts == "database 0: 1 added, 1 changed, 1 unchanged."
+    assert [edit.partition(":")[0] for edit in edits] == [
+        "  change user alice@example.com",
+        "  add user 1001@example.com",
+    ]
+    assert rows(USERS) == before
+    assert db.load(workbook, *mapping)[0] == f"{counts}\n"
+    assert [row["ha1"] for row in rows(USERS)] == [md5("007", "0123"), md5("1001", "1234"), md5("alice", "new")]
+
+
+@on_sqlite
+def test_server_is_told_only_of_the_changed_users(db, monkeypatch):
+    content = HEADER + "".join(f"user{number},example.com,x\n" for number in range(100))
+    db.load(content)
+    sent = []
+    monkeypatch.setattr("sipherd.cli.command_line.send_if_running", lambda _, method, params: sent.append(params) or {})
+    db.load(content.replace("user7,example.com,x", "user7,example.com,y"))
+    assert [CommittedChange(**params).changed for params in sent] == [[("user7", "example.com")]]
 
 
 def test_export_imports_again_unchanged(db, engine, rows):

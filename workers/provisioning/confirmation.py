@@ -20,6 +20,7 @@ from workers.storage import subscribers
 from workers.storage.aliases import column_text, has_table
 from workers.storage.directory_rows import settings_text
 from workers.storage.query_handlers import read_user_flags
+from workers.storage.rate_decks import list_revisions
 from workers.storage.trunk_rows import read_trunk_lists
 
 _RECORDS_PER_PORTION: Final = 50  # a portion must fit into a message between nodes
@@ -100,6 +101,8 @@ class CommittedChange(BaseModel):
             if has_aliases:
                 records.append(AliasStore(connection, config, ChangedRecords()).get(f"{name}@{domain}"))
         records += map(TenantStore(connection, config, ChangedRecords()).get, self.tenants)
+        if self.table == schema.rate_decks_table.name:
+            records += (revision and revision.id for revision in map(list_revisions(connection).get, self.record_ids))
         for resource in API_RESOURCES_BY_NAME.values():
             if resource.store_class.table_name == self.table:
                 records += map(resource.store_class(connection, config, ChangedRecords()).get, self.record_ids)

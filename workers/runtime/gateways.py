@@ -19,6 +19,7 @@ import orjson
 from proxy.cluster.gateway_states import RECORD_KIND_ADMIN_STATE, GatewayStateRecord, GatewayStateStore
 from proxy.errors import ShmError, TableFull
 from proxy.gateways.gateway import REGISTRATION_FIELDS, Gateway, GatewayEntry, GatewaySet
+from proxy.gateways.rate_table import RateTable
 from proxy.gateways.roles import RECORDER, derive_role
 from proxy.gateways.route_table import RouteTable
 from proxy.gateways.routes import Carrier, DynamicRouter, DynamicRoutingRule
@@ -27,6 +28,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.gateway_table import IS_DISABLED_FIELD, GatewayTable
 from proxy.sip.uri import Uri, parse_uri
 from workers.runtime.gateway_pools import PoolAddresses, expand_pool, list_pool_uris, read_pool_addresses
+from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, open_rate_table
 from workers.settings import gateways as settings
 
 if TYPE_CHECKING:
@@ -106,6 +108,20 @@ class GatewayDefinitionSource:
         self._pools = read_pool_addresses(self._runtime_dir) if list_pool_uris(configured_gateway_sets) else None
         self.gateway_sets = build_gateway_set_definitions(configured_gateway_sets, self.data_from_database, self._pools)
         return True
+
+    def open_rate_tables(self) -> dict[str, RateTable]:
+        """Return the rate decks by gateway name. A deck is named after a gateway, its carrier or its set."""
+        revision_ids = self.data_from_database.get(TABLE_DATA_KEY_FOR_DECKS, {})
+        decks = {name: open_rate_table(self._runtime_dir, each) for name, each in revision_ids.items()}
+        carriers = {name: Carrier(*item) for name, item in self.data_from_database.get("carriers", {}).items()}
+        carrier_by_gateway = {gateway: name for name, item in carriers.items() for gateway, _ in item.gateway_names}
+        tables: dict[str, RateTable] = {}
+        for set_name, group in self.gateway_sets.items() if decks else ():
+            for entry in group.members:
+                names = entry.carrier, entry.name.partition("@")[0], carrier_by_gateway.get(entry.name)
+                if table := next(filter(None, map(decks.get, (*names, set_name.partition(":")[0]))), None):
+                    tables.setdefault(entry.name, table)
+        return tables
 
     @property
     def carriers(self) -> list[GatewayEntry]:
@@ -191,7 +207,7 @@ def carrier_account_settings(gateway: GatewayEntry) -> dict[str, Any]:
     """
     account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if gateway.username else ()
     extension_names = [
-        item for item in ("our_name", "user", "sources", "calls", "per_second") if getattr(gateway, item)
+        item for item in ("our_name", "user", "sources", "calls", "per_second", "carrier") if getattr(gateway, item)
     ]
     return {item: getattr(gateway, item) for item in (*account_fields, *extension_names)}
 
@@ -281,6 +297,7 @@ def build_gateways(
                 definitions.route_snapshot, definitions.data_from_database, members, shared_state
             )
     gateways = Gateways(sets, shared_state, random_float, router)
+    gateways.rate_tables = definitions.open_rate_tables()
     for name in (
         name
         for gateway_entry in unique_gateway_entries(definitions.gateway_sets)

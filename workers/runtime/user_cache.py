@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final, NamedTuple
 
 import orjson
@@ -10,7 +11,7 @@ from proxy.features.auth.result_cache import RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
-from proxy.storage.provisioned import list_replicated_tables
+from proxy.storage.provisioned import RATE_DECKS_TABLE, list_replicated_tables
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -73,12 +74,20 @@ def get_subscriber_cache(process_context: ChildProcessContext, tables: AccessCon
     return build_query_cache(process_context.config.auth, tables)
 
 
-def clear_subscriber_cache(process_context: ChildProcessContext, cache: UserCache) -> None:
-    """Remove all cached subscriber credentials, so that they are read from the database again."""
+def clear_subscriber_cache(
+    process_context: ChildProcessContext, cache: UserCache, names: Container[bytes] | None = None
+) -> None:
+    """Remove the cached entries of these names in any domain, or all, so that they are read from the database again."""
     for rows in iter_batches(cache.table.scan, _CACHE_ENTRIES_PER_SCAN_BATCH):
         for key, _ in rows:
-            cache.invalidate(key)
+            if names is None or _read_name(key) in names:
+                cache.invalidate(key)
         process_context.heartbeat()
+
+
+def _read_name(cache_key: bytes) -> bytes:
+    """Return the user or alias in a key. It follows the domain in every kind of key."""
+    return cache_key.partition(b"\0")[2].partition(b"\0")[0]
 
 
 def invalidate_peer_credentials(
@@ -132,12 +141,13 @@ def _request_cached_table_reload(process_context: ChildProcessContext, table: st
 
     If both nodes use the same database, this node's copy in memory would otherwise be outdated.
     """
+    gateway_sets = process_context.config.gateways.values()
     if table in CACHED_TABLE_ID_BY_NAME:
         worker = process_context.tables.worker_by_call_id_shard.owning_worker(0)  # any active worker will do
         send_internal_message(
             process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((CACHED_TABLE_ID_BY_NAME[table],))
         )
-    elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()):
+    elif table == RATE_DECKS_TABLE or any(each.table == DR_GATEWAYS_TABLE for each in gateway_sets):
         query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
         if not mailbox_for_storage_queries(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

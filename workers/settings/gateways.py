@@ -35,6 +35,10 @@ def _validate_name(value: str) -> str:
     return value
 
 
+def _validate_optional_name(value: str) -> str:
+    return value and _validate_name(value)
+
+
 def validate_sip_uri(value: str) -> str:
     """Validate a SIP URI, adding "sip:" if the scheme is missing. Raise ValueError if invalid."""
     value = value.strip().strip('<>"')  # accept the form used in headers
@@ -123,6 +127,11 @@ class GatewaySettings(SettingsSection):
 
     per_second: Annotated[WholeNumber, Field(ge=0, le=_MAX_WEIGHT_PRIORITY_OR_CALL_LIMIT)] = 0
     """Maximum number of calls per second (CPS). 0: unlimited."""
+
+    carrier: Annotated[StrictStr, AfterValidator(_validate_optional_name)] = ""
+    """Name of the rate deck that this gateway shares with its carrier's other gateways; see docs/lcr.md. Empty: the
+    deck that is named after the gateway or its set.
+    """
 
     prefix: Annotated[StrictStr, Field(max_length=32), AfterValidator(_validate_prefix)] = ""
     """Digits to prepend to the dialled number, after `strip` is applied."""

@@ -1,4 +1,4 @@
-"""Loads the gateway, route and media relay tables and publishes them to all processes.
+"""Loads the gateway, route and media relay tables and the rate decks, and publishes them to all processes.
 
 Loading runs in its own thread with its own connection, because 100,000 rules take seconds and
 registrations must not wait. The previous snapshot stays in effect until the next is complete, even
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property
@@ -30,6 +30,7 @@ from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
+from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, may_have_rate_decks
 from workers.runtime.recurrence import parse_timerec
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
@@ -39,6 +40,7 @@ from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_rows import GatewayRowParser, GatewayRowProblem, Row, read_text_column
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
+from workers.storage.rate_files import remove_rate_files, update_rate_files
 from workers.storage.setup import run_in_db_transaction
 
 LOAD_RETRY_DELAY_S: Final = 5.0
@@ -91,6 +93,7 @@ class GatewayTableLoader:
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
         self._is_load_requested = False
+        self._has_had_reload_request = False
         self.load_error = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
         self._route_snapshots_kept_open: list[RouteTable] = []
@@ -115,6 +118,7 @@ class GatewayTableLoader:
 
     def on_reload_requested(self, _query: StorageQuery) -> None:
         """Schedule a reload of the tables, as requested by a management command."""
+        self._has_had_reload_request = True
         self._is_load_requested = True
 
     def start_load_if_due(self, now: float) -> None:
@@ -126,7 +130,7 @@ class GatewayTableLoader:
         configured_tables = configured_gateway_tables(self._process_context.config)
         if configured_tables.gateway_sets is not self._gateway_set_settings:
             self._gateway_set_settings = configured_tables.gateway_sets
-            self._is_load_requested |= configured_tables.has_tables
+            self._is_load_requested |= configured_tables.has_tables or may_have_rate_decks(self._process_context.config)
         if not self._is_load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
@@ -189,7 +193,7 @@ class GatewayTableLoader:
             url = main_loop_database.url.render_as_string(hide_password=False)
             database = Database(url, self._process_context.log, is_read_only=True)
             try:
-                self._publish(database.run_in_transaction(self._make_read_transaction(configured_tables)))
+                self._load_from(database, configured_tables)
                 self.load_error = ""
                 break
             except DatabaseUnavailable:
@@ -205,14 +209,24 @@ class GatewayTableLoader:
             self._is_load_requested = True
         self._gateway_state_table.count_db_load_attempt()
 
-    def _make_read_transaction(
-        self, configured_tables: ConfiguredGatewayTables
-    ) -> Callable[[Connection], LoadedGatewayTables]:
-        config = self._process_context.config
-        return lambda connection: _read_gateway_tables(connection, configured_tables, config)
+    def _load_from(self, database: Database, configured_tables: ConfiguredGatewayTables) -> None:
+        config, log = self._process_context.config, self._process_context.log
+        tables = database.run_in_transaction(lambda each: _read_gateway_tables(each, configured_tables, config))
+        previous_decks = self._list_published_decks()
+        decks = update_rate_files(database, config.node.runtime_dir, previous_decks, log)
+        if not (configured_tables.has_tables or decks or previous_decks or self._has_had_reload_request):
+            return  # most nodes need no snapshot
+        self._write_snapshot(tables.encoded_routing_rules, tables.snapshot_metadata | {TABLE_DATA_KEY_FOR_DECKS: decks})
+        remove_rate_files(config.node.runtime_dir, {*decks.values(), *previous_decks.values()})
+        if configured_tables.has_tables:
+            self._log_loaded_tables(tables)
 
-    def _publish(self, loaded_tables: LoadedGatewayTables) -> None:
-        self._write_snapshot(loaded_tables.encoded_routing_rules, loaded_tables.snapshot_metadata)
+    def _list_published_decks(self) -> dict[str, str]:
+        """Return the revision IDs in the current snapshot, by carrier."""
+        snapshots = self._route_snapshots_kept_open
+        return orjson.loads(snapshots[-1].encoded_metadata).get(TABLE_DATA_KEY_FOR_DECKS, {}) if snapshots else {}
+
+    def _log_loaded_tables(self, loaded_tables: LoadedGatewayTables) -> None:
         parser = loaded_tables.row_parser
         for row_error in parser.errors[:_MAX_LOGGED_ROW_ERRORS]:
             self._process_context.log.error("gateway row ignored", **row_error._asdict())

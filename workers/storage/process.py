@@ -563,7 +563,8 @@ class StorageProcess:
                     impairments["tables"] = problem
         if missing := ", ".join(self.required_table_checker.missing_tables):
             impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
-        if self.gateway_loader.load_error and configured_gateway_tables(self.process_context.config).has_tables:
+        config = self.process_context.config
+        if self.gateway_loader.load_error and (configured_gateway_tables(config).has_tables or config.gateways):
             impairments["gateways"] = f"the gateway tables cannot be loaded: {self.gateway_loader.load_error}"
         if failure := self.provisioning_replicator.describe_failure():
             impairments["provisioning"] = f"provisioned rows are not replicated: {failure}"

@@ -18,13 +18,12 @@ from itertools import cycle
 from math import inf
 from typing import Any, Final
 
-from proxy.storage.provisioned import group_replicated_tables
+from proxy.storage.provisioned import RATE_DECKS_TABLE, group_replicated_tables
 from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
-    ADDED_TABLES_PREFIX,
     ALL_ROWS_HASH_ANNOUNCEMENT,
+    GROUP_PREFIXES,
     ROW_SYNC_REQUEST,
-    TENANTS_PREFIX,
     WRITTEN_ROWS,
     DatabaseSyncResponse,
     decode_database_sync_message,
@@ -95,7 +94,7 @@ class ProvisioningReplicator:
             prefix: ProvisioningSyncThread(
                 process_context, tables, queue.SimpleQueue(), partial(self._post_to_main_loop, prefix), load_lock
             )
-            for prefix, tables in zip((b"", ADDED_TABLES_PREFIX, TENANTS_PREFIX), groups, strict=True)
+            for prefix, tables in zip(GROUP_PREFIXES, groups, strict=True)
             if tables
         }
         self._sync_threads = [*self._thread_by_prefix.values()]
@@ -131,7 +130,7 @@ class ProvisioningReplicator:
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
         message = query.fields[0] or b""
-        prefix = message[:1] if message[:1] in (ADDED_TABLES_PREFIX, TENANTS_PREFIX) else b""
+        prefix = message[:1] if message[:1] in GROUP_PREFIXES else b""
         if query.query_id != LOCAL_CHANGE_NOTICE:
             self._announced_prefixes.add(prefix)
             threads = [self._thread_by_prefix[prefix]] if prefix in self._thread_by_prefix else []
@@ -397,7 +396,8 @@ class ProvisioningSyncThread:
         # The peer prepares the next batch meanwhile. A repeated response must not start a second series of requests.
         if current is not None and response.next_bucket_index > current.bucket:
             self._send_sync_request(node, response.next_bucket_index)
-        if not self.copies_routes_until and any(record.table.startswith("dr_") for record in response.records):
+        has_routes = any(record.table.startswith(("dr_", RATE_DECKS_TABLE)) for record in response.records)
+        if has_routes and not self.copies_routes_until:
             self.copies_routes_until = time.monotonic() + _MAX_ROUTE_COPY_S
         if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)

@@ -684,11 +684,12 @@ def _loses_user_columns(table: ReplicatedSqlTable, columns: list[str], record: P
 
 
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
-    """Create the tables that store the replication versions and the tenants, if they are missing.
+    """Create the tables that store the replication versions, the tenants and the rate decks, if they are missing.
 
     Also remove the entries for records that were deleted long ago, in tables that have too many of them.
     """
-    for table in (_replication_state_table, schema.provisioned_field_versions_table, schema.tenants_table):
+    own_tables = schema.provisioned_field_versions_table, schema.tenants_table, schema.rate_decks_table
+    for table in (_replication_state_table, *own_tables):
         if not inspect(connection).has_table(table.name):
             table.create(connection)
     field_versions.refetch_incomplete_users(connection)

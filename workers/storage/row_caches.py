@@ -10,7 +10,7 @@ from typing import Final
 from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
-from proxy.storage.provisioned import TENANTS_TABLE
+from proxy.storage.provisioned import RATE_DECKS_TABLE, TENANTS_TABLE
 from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -27,8 +27,8 @@ CACHED_TABLE_ID_BY_NAME: Final = {
 }
 # number of columns in each table's standard key
 _KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
-# with more changed users, the whole cache is flushed; a sync response or an API batch must stay below this
-MAX_CHANGED_USERS_BEFORE_FULL_FLUSH: Final = 5_000
+# With more changed users, the cache is scanned and the whole directory is read. A sync response must stay below this.
+MAX_CHANGED_USERS_BEFORE_SCAN: Final = 5_000
 
 ChangedKeysByTable = Mapping[str, list[list[str]]]
 
@@ -55,7 +55,11 @@ class RowCacheInvalidator:
             list_id = bytes((CACHED_TABLE_ID_BY_NAME[name],))
             send_internal_message(self._process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, list_id)
         config = self._process_context.config
-        gateway_tables = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
+        gateway_tables = {
+            RATE_DECKS_TABLE,
+            config.media.table,
+            *(gateway.table for gateway in config.gateways.values()),
+        }
         if gateway_tables & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
             self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         self._directory_loader.mark_changed((TENANT_NAME, key[-1]) for key in changes.get(TENANTS_TABLE, ()) if key)
@@ -77,8 +81,9 @@ class RowCacheInvalidator:
             for key in changes.get(name, ())
         ]
         # a non-standard key does not identify the user
-        if len(is_standard_key) > MAX_CHANGED_USERS_BEFORE_FULL_FLUSH or not all(is_standard_key):
-            clear_subscriber_cache(self._process_context, user_cache)
+        if len(is_standard_key) > MAX_CHANGED_USERS_BEFORE_SCAN or not all(is_standard_key):
+            names = (key[0].encode() for table in _KEY_COLUMN_COUNT_BY_TABLE for key in changes.get(table, ()))
+            clear_subscriber_cache(self._process_context, user_cache, {*names} if all(is_standard_key) else None)
             self._directory_loader.restart_full_read()
             return
         keys = (*changes.get("subscriber", ()), *changes.get("dbaliases", ()))

@@ -17,6 +17,7 @@ from workers.runtime.gateways import (
 )
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS, build_media_relay_sets
+from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, may_have_rate_decks
 from workers.runtime.worker_sync import acknowledge_cache_refresh
 from workers.system.clocks import wall_ms
 from workers.udp.announced_homes import AnnouncedHomes
@@ -63,7 +64,8 @@ class GatewayConfigUpdater:
         # an old snapshot lacks newly configured sets
         table_data = self._gateway_definitions.data_from_database
         has_relays = TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data or not self._process_context.config.media.table
-        is_loaded = has_relays and table_sets <= table_data.get("groups", {}).keys()
+        has_decks = TABLE_DATA_KEY_FOR_DECKS in table_data or not may_have_rate_decks(self._process_context.config)
+        is_loaded = has_relays and has_decks and table_sets <= table_data.get("groups", {}).keys()
         return is_loaded or self._process_context.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:

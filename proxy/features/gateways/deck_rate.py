@@ -7,13 +7,12 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.dialog.billing.rate import Rate
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.gateways.deck import unpack_prefix
+from proxy.gateways.deck import TYPICAL_CALL_MS, unpack_prefix
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.rate_table import RateTable, pack_number
 from proxy.gateways.selection import RankedGateways
 from proxy.numbers.parsing import parse_number
 
-TYPICAL_CALL_MS = 180_000  # rates are compared by the cost of such a call, so that a connection fee counts
 _COST_WITHOUT_RATE = 1 << 62
 
 

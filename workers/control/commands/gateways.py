@@ -103,7 +103,7 @@ class GatewayTableCommands(CommandGroup):
         row = self._state_table.find_row(entry.name.encode())
         return row if row >= 0 else self._state_table.find_or_allocate_row(entry.name.encode(), int(time.time()))
 
-    def _reload_tables(self) -> None:
+    def reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
         self._poll_until(lambda: None if self._state_table.is_loading_from_db else True, _GATEWAY_RELOAD_TIMEOUT_S)
@@ -670,7 +670,7 @@ class GatewayCommands(GatewayTableCommands):
     def _reload_gateways(self, preserve_states: bool = True) -> str:
         if not any(gateway.table for gateway in self._process_context.config.gateways.values()):
             raise CommandError(SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead")
-        self._reload_tables()
+        self.reload_tables()
         if not preserve_states:
             self._reset_states()
         return "OK"

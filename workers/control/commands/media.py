@@ -95,7 +95,7 @@ class MediaCommands(GatewayTableCommands):
         """
         if not self._process_context.config.media.table:
             raise CommandError(SERVER_ERROR, "[media] table is not set: reload the configuration instead")
-        self._reload_tables()
+        self.reload_tables()
         return "OK"
 
     def _relay_sets(self) -> MediaRelaySets:

@@ -47,7 +47,7 @@ from workers.storage.provisioning import (
     ProvisioningReplicator,
     ProvisioningSyncThread,
 )
-from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_FULL_FLUSH, RowCacheInvalidator
+from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_SCAN, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.setup import upgrade_tables
 from workers.system.clocks import wall_ms
@@ -277,7 +277,7 @@ def test_messages_pass_between_thread_and_process(context, monkeypatch):
     between = ProvisioningReplicator(context, SimpleNamespace(on_rows_changed=changes.append), eventfd)
     for _ in range(MAX_QUEUED_PEER_MESSAGES + 1):
         between.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 258, [b"heard"]))
-    main, tenants = between._sync_threads
+    main, tenants, _ = between._sync_threads
     assert (main._peer_message_queue.qsize(), main._peer_message_queue.get()) == (
         MAX_QUEUED_PEER_MESSAGES,
         (258, b"heard"),
@@ -421,8 +421,8 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
 @pytest.mark.parametrize(
     ("more", "is_kept"),
     [
-        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 2)}, True),
-        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_FULL_FLUSH - 1)}, False),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_SCAN - 2)}, True),
+        ({"uri": [["carol", "example.com", "c"]] * (MAX_CHANGED_USERS_BEFORE_SCAN - 1)}, True),
         ({"subscriber": [["7"]]}, False),  # a table with other unique columns, or none
         ({"dbaliases": [["7"]]}, False),
     ],
@@ -883,7 +883,7 @@ def test_added_tables_are_waited_for_only_if_a_peer_replicates_them(context, mon
     replicator._sync_threads[0].has_caught_up_with_peer = True
     if is_announced:
         replicator.on_peer_message(StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, 2, [b"\x04hash"]))
-        main, added, tenants = (each._peer_message_queue for each in replicator._sync_threads)
+        main, added, tenants, _ = (each._peer_message_queue for each in replicator._sync_threads)
         assert (main.empty(), added.get(), tenants.empty()) == (True, (2, b"hash"), True)
     assert not replicator.has_compared_rows
     replicator._main_compared_at -= 5
