@@ -105,6 +105,7 @@ BUSINESS_SCENARIOS: Final = {
 SERVICE_SCENARIOS: Final = FORWARDING_SCENARIOS | BUSINESS_SCENARIOS  # the basic provider policy cannot route them
 ALL_SCENARIOS: Final = CALL_SCENARIOS | SERVICE_SCENARIOS
 ALL_SCENARIOS["suspended"] = CallScenario(0, LANDLINE_PREFIX, 403, ())  # the caller is; see trunks.py
+ALL_SCENARIOS["pbx busy"] = CallScenario(0, SUBSCRIBER_PREFIX, 486, ())  # a PBX has its own voicemail
 
 
 def settings_of_user(number: str) -> dict[str, object]:

@@ -67,6 +67,13 @@ class TrunkTraffic(SimulatedTraffic):
             self._dial(call, self._add_agent("phone", SUSPENDED_USER, (address[0], _PBX_PORT + len(self.agents))))
         return super().start_call(scenario_names, topology_hiding_fraction)
 
+    def plan_call(self, kind: str, hides_topology: bool) -> Call:
+        """Return a call that has a new number, with the result that a PBX has if the number is one's."""
+        call = super().plan_call(kind, hides_topology)
+        if kind == "busy" and find_pbx_address(call.dialled_number):
+            call.scenario_name = "pbx busy"
+        return call
+
     def _add_phone(self, call: Call, user: str) -> UserAgent:
         if (address := find_pbx_address(user)) is None:
             return super()._add_phone(call, user)
