@@ -43,7 +43,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} deletes CDR copies early. Raise [dialog] cdr_copy_bytes, or lower cdr_copy_days."
       - alert: SipherdProvisioningOutdated
-        expr: sipherd_impaired{cause=~"provisioning|gateways"} == 1
+        expr: sipherd_impaired{cause=~"provisioning|gateways|database_lock"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -141,7 +141,8 @@ class CdrTableWriter:
                 self.write_error_by_database[database] = str(error)
                 self._process_context.log.error("cannot write CDRs, will retry", database=database.name, reason=error)
             except DatabaseUnavailable as error:  # for example, its disk is full
-                self.write_error_by_database[database] = str(error)
+                if not error.is_expected:
+                    self.write_error_by_database[database] = str(error)
             except OSError:
                 continue
         return has_more

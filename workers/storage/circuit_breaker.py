@@ -20,11 +20,21 @@ _BACKOFF_RESET_AFTER_S: Final = 60.0
 class DatabaseUnavailable(Exception):
     """The database cannot be used now. Its circuit breaker schedules the next attempt."""
 
+    is_expected = False  # True: routine work causes this, so the node is not impaired
+
 
 class DatabaseReadOnlyError(DatabaseUnavailable):
     """A write failed because the database server is a standby or is set to read-only. Nothing was
     written; queries still work.
     """
+
+
+class DatabaseLocked(DatabaseUnavailable):
+    """A write failed because another program holds SQLite's write lock. Nothing was written; queries still work."""
+
+    def __init__(self, is_overdue: bool) -> None:
+        super().__init__("another program holds the database's write lock")
+        self.is_expected = not is_overdue
 
 
 class CircuitBreaker:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sqlite3
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -19,7 +20,12 @@ from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
 from proxy.limits.measures import SLOW_OPERATION_THRESHOLD_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
-from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable, MonitoredDatabase
+from workers.storage.circuit_breaker import (
+    DatabaseLocked,
+    DatabaseReadOnlyError,
+    DatabaseUnavailable,
+    MonitoredDatabase,
+)
 from workers.storage.database_errors import (
     DatabaseErrorKind,
     add_sqlstate_to_mysql_error,
@@ -30,6 +36,7 @@ from workers.storage.database_errors import (
 from workers.storage.database_tls import mysql_tls_options, reject_unencrypted_mysql
 from workers.storage.driver_statements import DriverQuery, DriverRows
 from workers.storage.row_writer import dialect_family
+from workers.storage.sqlite_write_lock import BUSY_TIMEOUT_MS, WriteLockWatch, begin_transaction
 
 CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung database does not get the process killed
@@ -42,7 +49,6 @@ MAX_CONNECTION_IDLE_S: Final = 30.0
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 _LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
-_SQLITE_BUSY_TIMEOUT_MS: Final = 1_000
 _SQLITE_CACHE_KIB: Final = 32_768  # holds the pages of a large transaction, which would otherwise be written repeatedly
 SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 _SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
@@ -119,6 +125,8 @@ class Database(MonitoredDatabase):
                 event.listen(self.engine, event_name, lambda *_: heartbeat())
         self._connection: Connection | None = None
         self._connection_last_used_at = 0.0
+        self.write_lock = WriteLockWatch()
+        self._is_retry = False
         self._is_committing = False
         self._transaction_has_writes = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
@@ -133,6 +141,7 @@ class Database(MonitoredDatabase):
             DatabaseUnavailable: The database is down.
             DatabaseReadOnlyError: The operation writes to a read-only server. This is a
                 subclass of `DatabaseUnavailable`.
+            DatabaseLocked: Another program holds SQLite's write lock. This is such a subclass too.
             SqlStatementRejected: The database rejects a statement.
         """
         if not self.is_available():
@@ -140,6 +149,7 @@ class Database(MonitoredDatabase):
         deadline = time.monotonic() + MAX_TRANSACTION_RETRY_TIME_S
         self._transaction_has_writes = False
         for attempt in range(1, _MAX_TRANSACTION_ATTEMPTS + 1):
+            self._is_retry = attempt > 1
             try:
                 result = self._run_with_reconnect(operation)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
@@ -156,11 +166,11 @@ class Database(MonitoredDatabase):
                 if error_kind in _EXCEPTION_BY_ERROR_KIND:
                     self._roll_back()
                     raise _EXCEPTION_BY_ERROR_KIND[error_kind](self.last_error) from None
-                if (
-                    error_kind is DatabaseErrorKind.UNAVAILABLE
-                    or attempt == _MAX_TRANSACTION_ATTEMPTS
-                    or time.monotonic() > deadline
-                ):
+                if error_kind is DatabaseErrorKind.UNAVAILABLE:
+                    break
+                is_still_locked = self._is_retry and self.write_lock.is_held(time.monotonic())
+                if attempt == _MAX_TRANSACTION_ATTEMPTS or time.monotonic() > deadline or is_still_locked:
+                    self._raise_if_only_locked(error)
                     break
                 self._roll_back()
                 self.conflict_retry_count += 1
@@ -170,6 +180,26 @@ class Database(MonitoredDatabase):
                 return result
         self.on_failure(self._transaction_has_writes)
         raise DatabaseUnavailable(self.last_error)
+
+    def on_success(self, is_write: bool = False) -> None:
+        """Record a successful operation; `is_write` is True if it was a write."""
+        super().on_success(is_write)
+        if is_write:
+            self.write_lock.on_written()
+
+    def _raise_if_only_locked(self, error: SQLAlchemyError) -> None:
+        """Raise `DatabaseLocked` if a transaction has given up on an SQLite file that can still be read."""
+        if not isinstance(getattr(error, "orig", None), sqlite3.Error):
+            return
+        self._roll_back()
+        self._is_retry = False
+        try:
+            self._run_with_reconnect(lambda connection: connection.exec_driver_sql("PRAGMA schema_version").all())
+        except SQLAlchemyError:
+            return
+        if self.write_lock.on_write_failed(time.monotonic()):
+            self.log.notice("writes wait for another program's lock", database=self.name)
+        raise DatabaseLocked(self.write_lock.is_overdue(time.monotonic()))
 
     def is_writable(self) -> bool:
         """Return True if the database is available and is neither a standby nor read-only.
@@ -322,6 +352,8 @@ class Database(MonitoredDatabase):
 
     def _run_and_commit(self, connection: Connection, operation: Callable[[Connection], ResultT]) -> ResultT:
         self._is_committing = False
+        if connection.dialect.name == "sqlite":
+            self.write_lock.prepare(connection, self._is_retry, time.monotonic())
         # A single query needs no transaction, except on PostgreSQL, whose time limits are set for each one.
         if self.uses_autocommit or (isinstance(operation, DriverQuery) and connection.dialect.name != "postgresql"):
             result = operation(connection)
@@ -372,7 +404,7 @@ def _sqlite_engine(url: URL, is_read_only: bool, _: int) -> Engine:
     engine = create_engine(url, poolclass=NullPool)
     event.listen(engine, "connect", _prepare_sqlite_reader if is_read_only else _prepare_sqlite)
     event.listen(engine, "begin", _clear_sqlite_deadline)
-    event.listen(engine, "begin", _begin_deferred if is_read_only else _begin_immediate)
+    event.listen(engine, "begin", _begin_deferred if is_read_only else begin_transaction)
     return engine
 
 
@@ -432,7 +464,7 @@ def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.isolation_level = None  # transactions are begun explicitly
     connection.text_factory = _decode_leniently
-    for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}"):
+    for pragma in ("journal_mode=WAL", "synchronous=FULL", f"busy_timeout={BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
     connection.execute(f"PRAGMA cache_size=-{_SQLITE_CACHE_KIB}")
 
@@ -440,7 +472,7 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.isolation_level = None
     connection.text_factory = _decode_leniently
-    for pragma in ("query_only=1", f"busy_timeout={_SQLITE_BUSY_TIMEOUT_MS}"):
+    for pragma in ("query_only=1", f"busy_timeout={BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
 
@@ -457,10 +489,6 @@ def _begin_deferred(connection: Connection) -> None:
 def _decode_leniently(text: bytes) -> str:
     """Decode stored text, replacing invalid UTF-8 so that one bad row cannot fail a query."""
     return text.decode("utf-8", "replace")
-
-
-def _begin_immediate(connection: Connection) -> None:
-    connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
 def redact_url(url: URL) -> str:

@@ -561,6 +561,9 @@ class StorageProcess:
             for url in self.process_context.config.storage.sql_urls:
                 if problem := describe_missing_sqlite_file(url, remedy="run `sipherd db create`"):
                     impairments["tables"] = problem
+        for database in self.database_set.databases:
+            if database.write_lock.is_overdue(time.monotonic()):
+                impairments["database_lock"] = f"another program has locked {database.name} for minutes: end it"
         if missing := ", ".join(self.required_table_checker.missing_tables):
             impairments["tables"] = f"the database lacks the table {missing}: run `sipherd db create`"
         if self.gateway_loader.load_error and configured_gateway_tables(self.process_context.config).has_tables:

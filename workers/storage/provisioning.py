@@ -236,7 +236,8 @@ class ProvisioningSyncThread:
                 )
                 self._pause(_RETRY_DELAY_AFTER_ERROR_S)
             except DatabaseUnavailable as error:
-                self.failure_reason = self._last_error = str(error)
+                if not error.is_expected:
+                    self.failure_reason = self._last_error = str(error)
                 self._pause(_RETRY_DELAY_AFTER_ERROR_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)

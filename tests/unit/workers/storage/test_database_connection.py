@@ -342,7 +342,9 @@ def test_sqlite_file_is_durable_and_has_one_writer(tmp_path):
     names = ("journal_mode", "synchronous", "busy_timeout")
     assert [database.fetch_rows(text(f"PRAGMA {name}"))[0][0] for name in names] == ["wal", 2, 1_000]
     with pytest.raises(sqlite3.OperationalError, match="locked"):
-        database.run_in_transaction(lambda _: other.execute("BEGIN IMMEDIATE"))
+        database.run_in_transaction(
+            lambda db: (db.execute(text("CREATE TABLE a (b)")), other.execute("BEGIN IMMEDIATE"))
+        )
     reader = Database(f"sqlite:///{file}", log, is_read_only=True)  # type: ignore[arg-type]
     assert database.run_in_transaction(lambda _: reader.fetch_rows(text("SELECT 1"))) == [(1,)]
     assert (tmp_path / "a.db-wal").exists()

@@ -1,0 +1,81 @@
+"""While another program writes to SQLite, queries work and the database is not down."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+from sqlalchemy import text
+
+from workers.storage import database as database_module
+from workers.storage import sqlite_write_lock
+from workers.storage.circuit_breaker import DatabaseLocked, DatabaseUnavailable
+from workers.storage.database import Database
+
+
+@pytest.fixture
+def database(tmp_path, monkeypatch):
+    for module in (database_module, sqlite_write_lock):
+        monkeypatch.setattr(module, "BUSY_TIMEOUT_MS", 1)
+    with closing(Database(f"sqlite:///{tmp_path}/a.db", Mock())) as database:
+        database.run_in_transaction(lambda db: db.execute(text("CREATE TABLE counts AS SELECT 1 AS value")))
+        yield database
+
+
+@pytest.fixture
+def other(database, tmp_path):
+    with closing(sqlite3.connect(tmp_path / "a.db", isolation_level=None, timeout=0)) as connection:
+        yield connection
+
+
+def read(db):
+    return db.execute(text("SELECT value FROM counts")).scalar()
+
+
+def increment(db):
+    db.execute(text("UPDATE counts SET value = :value"), {"value": read(db) + 1})
+
+
+def test_held_lock_delays_only_writes(database, other):
+    other.execute("BEGIN IMMEDIATE")
+    for _ in range(2):
+        with pytest.raises(DatabaseLocked) as failure:
+            database.run_in_transaction(increment)
+        assert (database.run_in_transaction(read), failure.value.is_expected) == (1, True)
+    assert (database.log.error.call_count, database.log.notice.call_count) == (0, 1)
+    other.execute("ROLLBACK")
+    database.run_in_transaction(increment)
+    assert (database.run_in_transaction(read), database.write_lock.is_held(time.monotonic())) == (2, False)
+
+
+def test_write_between_a_read_and_a_write_is_not_lost(database, other):
+    interruptions = ["UPDATE counts SET value = 10"]
+
+    def interrupted(db):
+        read(db)
+        if interruptions:
+            other.execute(interruptions.pop())
+        increment(db)
+
+    database.run_in_transaction(interrupted)
+    assert database.run_in_transaction(read) == 11
+
+
+def test_unreadable_file_is_down(database, other):
+    database.drop_connection()
+    other.execute("PRAGMA locking_mode = EXCLUSIVE")
+    other.execute("UPDATE counts SET value = 10")
+    with pytest.raises(DatabaseUnavailable) as failure:
+        database.run_in_transaction(increment)
+    assert (type(failure.value), database.is_available()) == (DatabaseUnavailable, False)
+
+
+@pytest.mark.parametrize(("interval_s", "is_overdue"), [(1, True), (30, False)])
+def test_lock_is_overdue_only_if_it_was_held_throughout(interval_s, is_overdue):
+    watch = sqlite_write_lock.WriteLockWatch()
+    for now in range(0, 151, interval_s):
+        watch.on_write_failed(now)
+    assert (watch.is_overdue(150), watch.is_overdue(200)) == (is_overdue, False)
