@@ -109,7 +109,7 @@ class HostSetup:
         config = load_config(self._path)
         with self._changing_files() as files:
             needs_restart = write_relay_files(files, config, self._units, self._rtp_address)
-            add_relay_to_config(files, config)
+            add_relay_to_config(files, config, self._units)
         if needs_restart:
             self._units.control("daemon-reload")
             self._restart(services.RTPENGINE_UNIT)

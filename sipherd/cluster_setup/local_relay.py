@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import stat
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
@@ -13,7 +14,7 @@ from sipherd.cluster_setup.toml_edit import set_setting
 from workers.settings.sections import Config
 from workers.settings.service_warnings import find_local_relay
 from workers.settings.toml_file import read_config_text
-from workers.system.kernel_addresses import read_local_addresses
+from workers.system.kernel_addresses import is_assigned_address, read_local_addresses
 from workers.system.pair_services import RELAY_CONFIG_FILE, RTPENGINE_UNIT, list_missing_relay_drop_ins
 from workers.system.systemd_units import SystemdUnits
 
@@ -41,11 +42,10 @@ def write_relay_files(files: HostFiles, config: Config, units: SystemdUnits, rtp
         raise SipherdError("rtpengine is not installed: run `apt-get install rtpengine-daemon`")
     if not needs_local_relay(config, units):
         raise SipherdError(f'[media] rtpengine names no relay on this machine, such as "{_DEFAULT_CONTROL_ADDRESS}"')
-    text = original = path.read_bytes().decode(errors="surrogateescape").replace("\r\n", "\n")
-    control = find_local_relay(config) or _DEFAULT_CONTROL_ADDRESS
-    if rtp_address or _read_option(text, "interface") in ("", "any"):
-        text = _set_option(text, "interface", rtp_address or _choose_rtp_address(config))
-    if control not in re.split(r"[;\s]+", _read_option(text, "listen-ng")):
+    original = _read_relay_file(units)
+    text = _set_interface(original, config, rtp_address)
+    control = _choose_control_address(config, text)
+    if control not in map(_reach_control_address, _list_values(text, "listen-ng")):
         text = _set_option(text, "listen-ng", control)
     has_new_address = any(_read_option(text, name) != _read_option(original, name) for name in _ADDRESS_OPTIONS)
     if not _read_option(text, "log-level"):
@@ -58,11 +58,48 @@ def write_relay_files(files: HostFiles, config: Config, units: SystemdUnits, rtp
     return has_new_address or len(files.messages) > written_count
 
 
-def add_relay_to_config(files: HostFiles, config: Config) -> None:
+def add_relay_to_config(files: HostFiles, config: Config, units: SystemdUnits) -> None:
     """Name the local relay in `[media]`, unless that section has relays."""
     if not (config.media.rtpengine or config.media.table):
-        text = set_setting(read_config_text(config.path), "media", "rtpengine", f'["{_DEFAULT_CONTROL_ADDRESS}"]')
+        control = _choose_control_address(config, _read_relay_file(units))
+        text = set_setting(read_config_text(config.path), "media", "rtpengine", f'["{control}"]')
         files.write(config.path, text.encode())
+
+
+def _read_relay_file(units: SystemdUnits) -> str:
+    return (units.root / RELAY_CONFIG_FILE).read_bytes().decode(errors="surrogateescape").replace("\r\n", "\n")
+
+
+def _choose_control_address(config: Config, text: str) -> str:
+    """Return the control address in `[media]`, or else the relay's present one, which other programs may use."""
+    present = (_reach_control_address(value) for value in _list_values(text, "listen-ng"))
+    return find_local_relay(config) or next(present, _DEFAULT_CONTROL_ADDRESS).replace("localhost", "127.0.0.1")
+
+
+def _reach_control_address(value: str) -> str:
+    """Return the address at which a `listen-ng` is reached on this machine."""
+    host, _, port = value.rpartition(":")
+    return f"127.0.0.1:{port}" if host in ("", "0.0.0.0", "[::]") else value
+
+
+def _set_interface(text: str, config: Config, rtp_address: str) -> str:
+    """Return the relay's file with an interface whose addresses this machine has, or raise SipherdError."""
+    interface = _read_option(text, "interface")
+    if not interface and (prefix := _read_option(text, "interfaces-config")):  # since 13.3; `interface` would win
+        if rtp_address:
+            raise SipherdError(f"/{RELAY_CONFIG_FILE} has its addresses in [{prefix}-…]: change them there")
+        return text
+    remedy = "correct --rtp-address" if rtp_address else f"correct /{RELAY_CONFIG_FILE}, or add --rtp-address"
+    if rtp_address or interface in ("", "any"):
+        text = _set_option(text, "interface", rtp_address or _choose_rtp_address(config))
+        remedy = remedy if rtp_address else "correct [listen]"
+    virtual_ips = {tag.address for tag in config.cluster.tags.values()}
+    for value in _list_values(text, "interface"):
+        host = value.rpartition("/")[2].partition("!")[0]
+        with suppress(ValueError):  # the name of a network interface
+            if host not in virtual_ips and not is_assigned_address(host):
+                raise SipherdError(f"the media relay cannot use {host}, because this machine lacks it: {remedy}")
+    return text
 
 
 def _choose_rtp_address(config: Config) -> str:
@@ -89,6 +126,10 @@ def _find_section(text: str) -> re.Match[str]:
 def _read_option(text: str, name: str) -> str:
     values = re.findall(rf"(?m)^[ \t]*{name}[ \t]*=(.*)", _find_section(text)[0])
     return str(values[-1].strip()) if values else ""
+
+
+def _list_values(text: str, name: str) -> list[str]:
+    return re.findall(r"[^;\s]+", _read_option(text, name))
 
 
 def _set_option(text: str, name: str, value: str) -> str:

@@ -107,8 +107,9 @@ def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, r
         ("log-level = 5\n", "", "", False),
         ("\n", "\r\n", "", False),
         ("interface = ", "interface=", "127.0.0.1", False),
-        ("", "", "10.0.0.3", True),
+        ("", "", "127.0.1.3", True),
         ("listen-ng = 127.0.0.1:2223", "listen-ng = 127.0.0.1:2224", "", True),
+        ("listen-ng = 127.0.0.1:2223", "listen-ng = 2223", "", False),
     ],
 )
 def test_working_relay_is_restarted_only_for_another_address(prepared, old, new, rtp_address, is_restarted):
@@ -148,8 +149,8 @@ def test_relay_that_restores_sessions_from_redis_keeps_its_ports_and_its_passwor
     ("interface", "listener", "option", "expected"),
     [
         ("any", "127.0.0.1:5060=198.51.100.9:5060", "", "127.0.0.1!198.51.100.9"),
-        ("a/10.0.0.1;b/10.0.0.2", "127.0.0.1:5060", "", "a/10.0.0.1;b/10.0.0.2"),
-        ("10.0.0.1", "127.0.0.1:5060", "10.0.0.3", "10.0.0.3"),
+        ("a/127.0.1.1;b/127.0.1.2", "127.0.0.1:5060", "", "a/127.0.1.1;b/127.0.1.2"),
+        ("127.0.1.1", "127.0.0.1:5060", "127.0.1.3", "127.0.1.3"),
     ],
 )
 def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, listener, option, expected):
@@ -158,6 +159,32 @@ def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, l
     prepared.set_up("relay", rtp_address=option)
     lines = prepared.read(RELAY_FILE).replace(" ", "").splitlines()
     assert [line for line in lines if "interface" in line] == [f"interface={expected}"]
+
+
+@pytest.mark.parametrize(
+    ("interface", "listener", "option", "remedy"),
+    [
+        ("any", "192.0.2.19", "", r"\[listen\]"),
+        ("any", "127.0.0.1", "192.0.2.19!198.51.100.9", "correct --rtp-address"),
+        ("a/lo;b/192.0.2.19", "127.0.0.1", "", RELAY_FILE),
+    ],
+)
+def test_relays_address_that_the_machine_lacks_is_refused(prepared, interface, listener, option, remedy):
+    prepared.write(RELAY_FILE, original := f"[rtpengine]\ninterface = {interface}\n")
+    prepared.edit("127.0.0.1:5060", f"{listener}:5060")
+    with pytest.raises(SipherdError, match=f"192.0.2.19, because .*{remedy}"):
+        prepared.set_up("relay", rtp_address=option)
+    assert (prepared.read(RELAY_FILE), prepared.commands) == (original, [])
+
+
+@pytest.mark.parametrize("control", ["127.0.0.1:22222", "22222", "0.0.0.0:22222", "127.0.0.1:22222;[::1]:2223"])
+def test_relays_interface_sections_and_control_port_are_kept(prepared, control):
+    options = f"[rtpengine]\nlog-level = 6\ninterfaces-config = interface\nlisten-ng = {control}\n"
+    prepared.write(RELAY_FILE, original := f"{options}[interface-default]\naddress = lo\nadvertised = 203.0.113.7\n")
+    prepared.set_up("relay")
+    assert (prepared.read(RELAY_FILE), load_config(prepared.path).media.rtpengine) == (original, ("127.0.0.1:22222",))
+    with pytest.raises(SipherdError, match="change them there"):
+        prepared.set_up("relay", rtp_address="127.0.0.1")
 
 
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
