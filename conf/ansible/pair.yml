@@ -11,6 +11,7 @@
     - name: Install the other packages
       ansible.builtin.apt:
         name: [keepalived, rtpengine-daemon, logrotate]
+        install_recommends: false  # they would open rpcbind on all addresses
 
     - name: Copy the package
       ansible.builtin.copy: { src: "{{ sipherd_package }}", dest: /var/cache/sipherd.deb, mode: "0644" }
