@@ -17,6 +17,7 @@ from proxy.shm.node_health import (
     FULL_TABLES_KEY,
     NO_MEDIA_RELAY_KEY,
     NO_ROUTER_KEY,
+    RELAY_REJECTS_SESSIONS_KEY,
     publish_health_value,
     read_health_indicator,
 )
@@ -74,9 +75,11 @@ SEVERITY_BY_HEALTH_PROBLEM: Final = {
     "router": HealthProblemSeverity.NO_SERVICE,
     "gateways": HealthProblemSeverity.DEGRADED_SERVICE,
     "provisioning": HealthProblemSeverity.DEGRADED_SERVICE,
+    "database_lock": HealthProblemSeverity.DEGRADED_SERVICE,
     "cdr_file": HealthProblemSeverity.DEGRADED_SERVICE,
     # the file has the CDRs, and the tables catch up from it
     "cdr_tables": HealthProblemSeverity.NONE,
+    "relay_sessions": HealthProblemSeverity.NONE,  # a relay that is merely full would be so on the peer too
     "capacity": HealthProblemSeverity.NONE,  # a peer has the same records
 }
 _NEARLY_FULL_LEVEL: Final = 0.9
@@ -110,6 +113,8 @@ def list_health_problems(
     reasons = dict(storage_status.get(STATUS_KEY_FOR_HEALTH_PROBLEMS, {}))
     if conditions is not None and read_health_indicator(conditions, NO_MEDIA_RELAY_KEY):
         reasons["media_relay"] = "no media relay responds"
+    if conditions is not None and read_health_indicator(conditions, RELAY_REJECTS_SESSIONS_KEY):
+        reasons["relay_sessions"] = "the local rtpengine opens no session: see its log, and run `sipherd setup relay`"
     if conditions is not None and read_health_indicator(conditions, NO_ROUTER_KEY):
         reasons["router"] = "the interface of the virtual IP has lost its router: see `ip route` and `ip neigh`"
     if conditions is not None and (errno := read_health_indicator(conditions, CDR_FILE_ERRNO_KEY)):

@@ -38,6 +38,7 @@ from workers.runtime.health_problems import publish_fill_levels
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.settings.registrar_rules import build_registrar_rules
 from workers.settings.replicated_data import CLUSTER_CONTENTS_GATEWAY_STATES, CLUSTER_CONTENTS_SCRIPT_TABLES
+from workers.settings.service_warnings import find_local_relay
 from workers.timekeeper.cdr_probe import CdrFileHealthCheck
 from workers.timekeeper.dialog_journal import create_dialog_journal
 from workers.timekeeper.dialogs import DialogMaintenance
@@ -47,6 +48,7 @@ from workers.timekeeper.history import EventHistoryWriter, build_events_for_expi
 from workers.timekeeper.load import SOCKET_QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
 from workers.timekeeper.media_watch import MEDIA_WATCH_INTERVAL_MS
 from workers.timekeeper.relay_probe import MediaRelayProbe
+from workers.timekeeper.relay_trial import RelayTrial
 from workers.timekeeper.sweep_schedule import ExpirySweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
@@ -75,6 +77,7 @@ def run(process_context: ChildProcessContext) -> int:
     gateway_quality = GatewayQualitySampler(process_context, history.gateway_durations_ms, gateways.list_gateway_names)
     cdr_probe = CdrFileHealthCheck(process_context)
     relay_probe = MediaRelayProbe(process_context)
+    relay_trial = RelayTrial(process_context.tables.periodic_task_runs)
     load_sampler = SystemLoadSampler(process_context)
     cpu_sampler = ProcessCpuSampler(process_context)
     next_tick_at = time.monotonic() + TICK_INTERVAL_S
@@ -98,6 +101,8 @@ def run(process_context: ChildProcessContext) -> int:
             gateway_quality.tick(wall_ms)
             cdr_probe.tick(now)
             relay_probe.tick(gateways.list_media_relays())
+            if process_context.config.cluster.is_clustering_enabled:
+                relay_trial.tick(now, lambda: find_local_relay(process_context.config))
         has_gateways = process_context.config.gateways or process_context.tables.gateways.db_gateway_list_version
         is_table_growing = sweeper.compact_growing_tables(now)
         if (
