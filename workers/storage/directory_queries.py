@@ -118,7 +118,7 @@ class SettingsWriter:
     def _write(self, user: UserAddress, changes: SettingValues, written: ChangedRecords) -> str:
         """Return the user's settings as they are stored. The worker has checked them, because it has the model."""
         entry = ApiWriteOperation("@".join(user), User(settings=changes))
-        write = WriteRequest(UserStore, [entry], check_settings=lambda *_: None)
+        write = WriteRequest(UserStore, [entry], check_settings=lambda _stored, checked, *_: checked)
 
         def store(connection: Connection) -> str:
             if find_user(connection, *user) is None:
