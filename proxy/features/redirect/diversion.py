@@ -13,7 +13,11 @@ REASON_PATTERN: Final = re.compile(rb"[a-z-]{1,20}")
 _REASON_PARAM_PATTERN: Final = re.compile(rb";\s*reason\s*=\s*\"?(%b)" % REASON_PATTERN.pattern, re.IGNORECASE)
 _COUNTER_PARAM_PATTERN: Final = re.compile(rb";\s*counter\s*=\s*\"?(\d{1,2})", re.IGNORECASE)
 # RFC 4458 §2.2. Other entries of History-Info, such as one for a translated number, are not forwards.
-_FORWARDING_CAUSE_PATTERN: Final = re.compile(rb";cause=(?:302|404|408|480|486|487|503)\b", re.IGNORECASE)
+# RFC 7044 §10.2 has the cause in an escaped Reason header instead, which is all that Microsoft Teams sends.
+_FORWARDING_CAUSE_PATTERNS: Final = [
+    re.compile(prefix + rb"(?:302|404|408|480|486|487|503)\b", re.IGNORECASE)
+    for prefix in (rb";cause=", rb"[?&]Reason=SIP%3Bcause%3D")
+]
 _QUOTED_OR_BRACKETED_PATTERN: Final = re.compile(rb'"(?!\d{1,2}")[^"]*"|<[^<>]*>')
 
 
@@ -35,7 +39,8 @@ def count_forwards(forwarding: ForwardingState) -> int:
     """
     message, changes = forwarding.message, forwarding.pending_header_changes
     added = [] if changes is None else [line for line in changes.lines_to_insert if line[:10].lower() == b"diversion:"]
-    in_history = len(_FORWARDING_CAUSE_PATTERN.findall(b",".join(message.headers(HISTORY_INFO))))
+    history = b",".join(message.headers(HISTORY_INFO))
+    in_history = max(len(pattern.findall(history)) for pattern in _FORWARDING_CAUSE_PATTERNS) if history else 0
     return max(_sum_counters(message.headers(DIVERSION)), in_history) + _sum_counters(added)
 
 

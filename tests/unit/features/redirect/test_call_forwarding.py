@@ -419,6 +419,8 @@ def test_latest_forward_is_the_first_diversion(kit):
         ({"Diversion": '<sip:1@x>; Counter = "3", <sip:2@x>;counter=0, <sip:3@x>'}, False),
         ({"Diversion": '"A, B, C, D, E" <sip:1,2,3,4,5@x;counter=9>;reason="a,b"'}, True),
         ({"History-Info": ", ".join(["<sip:1@x;cause=302>;index=1"] * 5)}, False),
+        ({"History-Info": ", ".join(["<sip:1@x?Reason=SIP%3Bcause%3D302%3Btext%3DMoved>"] * 5)}, False),
+        ({"History-Info": ", ".join(["<sip:1@x;cause=302?Reason=SIP%3Bcause%3D302>"] * 4)}, True),
         ({"History-Info": ", ".join(["<sip:1@x;cause=380>;index=1"] * 5)}, True),
         ({"History-Info": ", ".join(["<sip:1@x;cause=486>"] * 4), "Diversion": "<sip:1@x>;counter=4"}, True),
     ],
