@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 OUTBOX_POLL_INTERVAL_S: Final = 0.2  # polling interval for new events
 MIN_RETRY_BACKOFF_S: Final = 1.0  # first backoff after a failure; doubles on each further one
 _MAX_RETRY_BACKOFF_S: Final = 60.0
-RESPONSE_TIMEOUT_S: Final = 10.0  # HTTP response timeout
+_MAX_RETRY_AFTER_S: Final = 600  # the queue fills meanwhile
+RESPONSE_TIMEOUT_S: Final = 30.0  # Standard Webhooks recommends 15 to 30
 _MAX_EVENT_BATCH_BYTES: Final = 1 << 20
 # statuses that may mean an event itself is invalid
 _INVALID_EVENT_HTTP_STATUSES: Final = {400, 413, 422}
@@ -55,6 +56,7 @@ class WebhookSender:
         self.accepted_probe_events: list[UndeliveredEvent] = []
         self.backoff_s = 0.0
         self.retry_at = 0.0
+        self._retry_after_s = 0  # of the last response
 
     async def deliver_events_forever(self) -> None:
         """Deliver events as they arrive; never returns."""
@@ -116,7 +118,7 @@ class WebhookSender:
             if not self.backoff_s:
                 self.process_context.log.warning("webhook delivery failed", code=status or "no answer")
             self.backoff_s = min(max(MIN_RETRY_BACKOFF_S, 2 * self.backoff_s), _MAX_RETRY_BACKOFF_S)
-            self.retry_at = time.monotonic() + self.backoff_s
+            self.retry_at = time.monotonic() + max(self.backoff_s, self._retry_after_s)
         return True
 
     def next_batch(self, outbox: EventOutbox) -> list[UndeliveredEvent]:
@@ -164,8 +166,11 @@ class WebhookSender:
         settings = self.process_context.config.webhook
         body = _build_webhook_body(batch)
         headers = build_webhook_headers(body, settings.secret, int(time.time()))
+        self._retry_after_s = 0
         try:
             async with session.post(settings.url, data=body, headers=headers, allow_redirects=False) as response:
+                if (seconds := response.headers.get("Retry-After", "")).isdecimal():
+                    self._retry_after_s = min(int(seconds), _MAX_RETRY_AFTER_S)
                 return response.status
         except (ClientError, OSError, ValueError) as error:
             self.process_context.log.debug("webhook unreachable", error=type(error).__name__)

@@ -39,6 +39,7 @@ class Receiver:
         # path, webhook ID and event count of each request
         self.requests: list[tuple[str, str, int]] = []
         self.accepted: list[int] = []
+        self.headers = {"Location": "/elsewhere"}
 
     async def serve(self, request: web.Request) -> web.Response:
         events = json.loads(await request.read())["events"]
@@ -46,7 +47,7 @@ class Receiver:
         status = self.status_for(events)
         if status == 200:
             self.accepted += [event["number"] for event in events]
-        return web.Response(status=status, headers={"Location": "/elsewhere"})
+        return web.Response(status=status, headers=self.headers)
 
 
 @pytest.fixture
@@ -163,6 +164,14 @@ def test_no_event_is_dropped_while_server_rejects_everything(context, outbox, re
     send(9)
     assert receiver.accepted == list(range(1, 41))
     assert counter_value(context, WEBHOOK_EVENTS_DROPPED) == 0
+
+
+@pytest.mark.parametrize(("value", "delay_s"), [("120", 120), ("99999", 600), ("0", 1), ("soon", 1)])
+def test_retry_after_prolongs_the_backoff(outbox, receiver, send, value, delay_s):
+    add(outbox, range(1, 3))
+    receiver.status_for, receiver.headers = lambda _: 429, {"Retry-After": value}
+    started_at = time.monotonic()
+    assert started_at + delay_s <= send(1).retry_at <= time.monotonic() + delay_s
 
 
 def test_backoff_is_reset_when_server_recovers(context, outbox, receiver, send, lines):
