@@ -137,6 +137,21 @@ def test_node_uses_a_deck_at_once_and_after_a_restore(db, make_node, tmp_path):
     assert ask_rates(node.start()) == "south=0.01 north1=0.02"
 
 
+@only_on("postgresql")
+def test_decks_apply_to_the_gateways_and_carriers_of_the_tables(db, url, engine, make_node):
+    with engine.begin() as connection:
+        gateways = "('n1', '127.0.0.8'), ('south', '127.0.0.9'), ('west', '127.0.0.10')"
+        connection.execute(text(f"INSERT INTO dr_gateways (gwid, address) VALUES {gateways}"))
+        connection.execute(text("INSERT INTO dr_carriers (carrierid, gwlist) VALUES ('north', 'n1')"))
+    settings = '[routing]\nscript = "policy.py"\n[gateways.carriers]\ntable = "dr_gateways"\n'
+    node = make_node(f'urls = ["{url}"]', settings)
+    (node.directory / "policy.py").write_text(POLICY)
+    db.config = node.config_path
+    for name, price in (("north", "0.03"), ("south", "0.02"), ("carriers", "0.01")):
+        db("import-rates", name, content=f"Code,Rate\n49,{price}\n")
+    assert ask_rates(node.start()) == "west=0.01 south=0.02 n1=0.03"
+
+
 @only_on("sqlite")
 def test_service_needs_only_the_decks(db, url, make_node, capsys):
     node = make_node(f'urls = ["{url}"]', f'[auth]\nenabled = true\n[service]\ncountry = "DE"\n{GATEWAYS}')

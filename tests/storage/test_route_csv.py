@@ -74,6 +74,17 @@ def test_cell_may_list_prefixes(load, rows, separator):
     assert sorted(row["prefix"] for row in rows(RULES) if row["groupid"] == "0") == ["4915", "4916", "4917"]
 
 
+@only_on("sqlite")
+def test_import_removes_a_rule_that_is_stored_twice(load, engine, rows):
+    load("prefix,gateways\n49,north\n")
+    before = sorted(map(str, rows(RULES)))
+    with engine.begin() as connection:
+        columns = "groupid, prefix, gwlist, priority, sort_alg"
+        connection.execute(text(f"INSERT INTO dr_rules ({columns}) {RULES} WHERE groupid = '0'"))
+    load("prefix,gateways\n49,north\n")
+    assert sorted(map(str, rows(RULES))) == before
+
+
 @only_on("mariadb")
 def test_bad_row_changes_nothing(load, rows):
     before = rows(RULES)
