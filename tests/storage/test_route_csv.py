@@ -67,7 +67,8 @@ def test_deck_replaces_one_group_and_leaves_the_others(load, rows):
 @only_on("sqlite")
 @pytest.mark.parametrize("separator", [", ", " ", "/"])
 def test_cell_may_list_prefixes(load, rows, separator):
-    before, deck = rows(RULES), f'prefix,gateways\n"{separator.join(("4915", "4916", "4917"))}",north\n'
+    before, cell = rows(RULES), separator.join(("4915", "4916", "4917"))
+    deck = f'prefix,gateways,description\n"{cell}",north,Mobile\n4916,north,Mobile from abroad\n'
     assert load(deck, "--dry-run").startswith("database 0: 3 added, 0 changed, 0 unchanged, 4 removed.")
     assert rows(RULES) == before
     load(deck)

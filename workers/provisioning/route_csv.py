@@ -116,9 +116,9 @@ class RouteImport:
 
     def _add_rule(self, prefix: str, rule: Rule, row: TableRow) -> None:
         for earlier, line in zip(self._rules_by_prefix[prefix], self._lines_by_prefix[prefix], strict=True):
-            if earlier == rule:
-                return
             if (earlier.priority, earlier.timerec) == (rule.priority, rule.timerec):
+                if earlier == rule.model_copy(update={"description": earlier.description}):
+                    return
                 raise SipherdError(f"line {line} has the same prefix and priority: list all gateways in one line")
         if len(self._rules_by_prefix[prefix]) == MAX_RULES_PER_ROUTE:
             raise SipherdError(f"a prefix may have at most {MAX_RULES_PER_ROUTE} rules")
