@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import random
 import re
@@ -130,18 +131,30 @@ def run_export(directory: Path, options: list[str]) -> tuple[dict[str, float], s
     return figures, (directory / "messages").read_text()
 
 
+def evict_from_page_cache(directory: Path) -> None:
+    for path in filter(Path.is_file, directory.rglob("*")):
+        with path.open("rb") as file:
+            os.fdatasync(file)
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def run_queries(directory: Path, from_s: int, counts: Counter[str]) -> bool:
     """Print the measurements of each query, and return True if all results are right."""
     month, user = ["--from", str(from_s), "--to", str(from_s + 30 * 86_400)], name_user(CUSTOMER)
+    day, day_count = ["--from", str(from_s), "--to", str(from_s + 86_400)], math.ceil(counts["everything"] / 30)
+    counts.update({"day": day_count, "day priced": day_count // 2})
     queries = {
         "start-up": ("", ["--from", str(from_s - 9 * 86_400), "--to", str(from_s - 8 * 86_400)]),
+        "customer, from the disk": ("customer", [*month, "--user", user]),
         "customer": ("customer", [*month, "--user", user]),
         "number": ("customer", [*month, "--number", user.partition("@")[0]]),
         "tenant": ("tenant", [*month, "--tenant", user.partition("@")[2]]),
         "tenant as CSV": ("tenant", [*month, "--tenant", user.partition("@")[2], "--format", "csv"]),
         "tenant as XLSX": ("tenant", [*month, "--tenant", user.partition("@")[2], "--format", "xlsx"]),
+        "day as CSV": ("day", [*day, "--format", "csv"]),
         "everything": ("everything", month),
     }
+    evict_from_page_cache(directory)
     is_passed = True
     for name, (key, options) in queries.items():
         figures, messages = run_export(directory, options)
