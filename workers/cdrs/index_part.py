@@ -89,6 +89,7 @@ class IndexPart:
         self.ends = SortedTimes(ends, *bounds[:2])
         self.sorted_starts = SortedTimes(sorted_starts, *bounds[2:])
         self._terms = Column(pages, _HEADER_VALUES + _ROW_COLUMNS * self.row_count, term_count)
+        self._positions_by_term: dict[str, range] = {}
 
     def count_rows(self, rows: range, choices: list[set[str]]) -> int:
         """Return an upper limit for the length of the result of `find_rows`."""
@@ -107,9 +108,21 @@ class IndexPart:
         return sorted(set.intersection(*found))
 
     def _find_term(self, term: str, rows: range) -> range:
-        first = bisect_left(self._terms, _hash(term) | rows.start)
-        last_possible = min(first + len(rows), len(self._terms))
-        return range(first, bisect_left(self._terms, _hash(term) | rows.stop, first, last_possible))
+        """Return the positions of a term's entries for these rows."""
+        if term not in self._positions_by_term:
+            self._positions_by_term[term] = self._locate_term(term)
+        positions = self._positions_by_term[term]
+        if len(rows) == self.row_count:
+            return positions
+        first = bisect_left(self._terms, _hash(term) | rows.start, positions.start, positions.stop)
+        return range(first, bisect_left(self._terms, _hash(term) | rows.stop, first, positions.stop))
+
+    def _locate_term(self, term: str) -> range:
+        first, limit = bisect_left(self._terms, _hash(term)), _hash(term) | ROW_MASK
+        length = 1  # most terms have few entries, which are on the page that was just read
+        while first + length < len(self._terms) and self._terms[first + length] < limit:
+            length *= 2
+        return range(first, bisect_left(self._terms, limit, first, min(first + length, len(self._terms))))
 
     def read_lines(self, rows: Sequence[int]) -> list[bytes]:
         """Return the CDR of each row. One that cannot be read is empty, and is reported to `on_damage`."""
