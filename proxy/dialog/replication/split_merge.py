@@ -18,6 +18,7 @@ from proxy.dialog.encoding.header import subtract_clock_step
 from proxy.dialog.encoding.optional_fields import (
     CALLED_NUMBER_FIELD,
     CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD,
+    FAILED_ATTEMPTS_FIELD,
     FIELDS_BY_MERGE_RULE,
     FORWARDS_FIELD,
     GATEWAYS_TRIED_FIELD,
@@ -391,14 +392,30 @@ def count_forwards(record: bytes) -> int:
     return sum(key.isdigit() for key, _ in decode_pairs(read_optional_field_value(record, FORWARDS_FIELD)))
 
 
+def _has_missed_failure(winner: bytes, loser: bytes, gateway: bytes) -> bool:
+    """Return True if only `loser` knows that a forward has failed, and `gateway` was not among its attempts."""
+    attempts = read_optional_field_value(loser, FAILED_ATTEMPTS_FIELD)
+    is_later_attempt = len(attempts) > 0 and b'"gateway":"%b"' % gateway not in attempts
+    return is_later_attempt and _count_failed_forwards(loser) > _count_failed_forwards(winner)
+
+
+def _count_failed_forwards(record: bytes) -> int:
+    """Count the failed forwards, except those that were given up, which a gateway may still have answered."""
+    entries = [entry for key, entry in decode_pairs(read_optional_field_value(record, FORWARDS_FIELD)) if key.isdigit()]
+    return sum(b',"code":' in entry and not entry.endswith((b":408}", b":487}")) for entry in entries)
+
+
 def with_missed_forward(winner: bytes, loser: bytes) -> bytes:
     """Return the answered record `winner` with the payer of a forward that only the node of `loser` knows.
 
-    That node has forwarded the call to a gateway, and the other one has received the gateway's 2xx.
+    That node has forwarded the call to a gateway, or has gone on to one after a forward has failed, and the other
+    node has received the gateway's 2xx.
     """
     call, other = _view(winner), _view(loser)
     answered_by, called = call.gateways_tried.split(), other.gateways_tried.split()
-    if count_forwards(loser) <= count_forwards(winner) or not answered_by or answered_by[-1] not in called:
+    if not answered_by or answered_by[-1] not in called:
+        return winner
+    if count_forwards(loser) <= count_forwards(winner) and not _has_missed_failure(winner, loser, answered_by[-1]):
         return winner
     _copy_fields(call, other, MergeRule.WITH_FORWARD)
     if answered_by[-1] == called[-1] and not call.outgoing_called_number:

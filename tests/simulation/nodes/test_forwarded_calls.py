@@ -17,7 +17,7 @@ from tests.support.sizes import sized
         f"0-{sized(3, full=99)} --kinds=forwards",
         f"{sized('0-1', full='0-49')} --kinds=all --short",
         "21 --kinds=residential --short",  # a reconnected anycast node takes a call over that its peer has forwarded
-        # One node forwards a call during a split, and the other receives the carrier's answer.
+        # One node forwards a call during a split, and the other receives the answer of the carrier or of voicemail.
         "66 68 82 --kinds=forwards",
         # Groups and mobiles in a second tenant. The ledger must also object to each other payer in a CDR.
         f"0-{sized(3, full=49)} --kinds=business --faults=kill,move,worker,restart --corrupt",
