@@ -7,10 +7,11 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from loadtests.reliability.ledger.tariffs import Tariff
 from proxy.errors import TableError
 from proxy.features.spending.alerts import dismiss_alert, list_alerts
 from proxy.limits.causes import remedy_for
-from tests.support.features.billed_provider import BilledProvider, Tariff, is_at_carrier
+from tests.support.features.billed_provider import BilledProvider, is_at_carrier
 from tests.support.features.provider_kit import (
     ALICE,
     BOB,
@@ -156,6 +157,18 @@ def test_two_long_calls_share_a_small_cap_to_its_end(provider):
     assert [(cdr["cost"], cdr["billed_seconds"], cdr["cost_estimated"]) for cdr in provider.cdrs] == 2 * [
         ("0.25", 300, True)
     ]
+
+
+def test_two_carrier_calls_that_a_transfer_has_joined_end_at_the_cap(provider):
+    use_tariff(provider, Tariff(Fraction(20)))
+    provider.set(ALICE, daily_cents=200)
+    provider.transfer(provider.connect(provider.dial(CUBA)), LATVIA)
+    provider.run(1_000)
+    assert sorted((cdr["dialled"], cdr["billed_to"]) for cdr in provider.cdrs) == [
+        (LATVIA, aor(ALICE)),
+        (CUBA, aor(ALICE)),
+    ]
+    assert [*provider.bill().values()] == [100, 100] == [100 * Fraction(cdr["cost"]) for cdr in provider.cdrs]
 
 
 def test_tenants_cap_is_shared_by_its_users_only(provider):

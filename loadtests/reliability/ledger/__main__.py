@@ -10,6 +10,9 @@ known by its address, and one such customer is suspended. A second tenant has ri
 and mobiles that ring beside the phones. At the end, what the parties saw is compared
 with both nodes' CDRs, dialogs and call counts. A call may be silent only just after the loss of a relay.
 
+The carriers have rate decks, and write their own bill, with which each CDR's cost must agree. Each minute, a dialler
+with another stolen password calls on twelve channels. "dialler_cents" has its bill; the cap is 100.
+
 Faults: calm (none), move (the virtual IP moves), kill (power loss), workers (worker crashes), pause
 (all processes stop for two seconds), restart (without a failover), reload (many in a row), drain
 (graceful shutdown), wipe (erased disk), isolate (standby disconnected), split (split brain),
@@ -42,15 +45,16 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit, harm
+from loadtests.reliability.ledger.dialler import DiallerSeries
 from loadtests.reliability.ledger.driver import audit_calls, find_leftover_call_state, place_calls
 from loadtests.reliability.ledger.network import UserAgentEventLoop
 from loadtests.reliability.ledger.pair import ActiveStandbyPair
+from loadtests.reliability.ledger.tariffs import DECKS
 from loadtests.reliability.ledger.traffic import ALL_SCENARIOS, SimulatedTraffic
 from loadtests.reliability.ledger.trunks import TrunkTraffic
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
@@ -127,12 +131,18 @@ def run_calls(
             pair.add_witness()
         if has_service:
             pair.has_service, agent_network.traffic.default_scenarios = True, [*ALL_SCENARIOS]
+            agent_network.traffic.decks = DECKS
         for node in pair.nodes:
             node.source_root = args.first or node.source_root
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
         agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
-        place_calls(agent_network, pair, args.rate, random.Random(args.seed), partial(inject, pair))
+        series = DiallerSeries(agent_network.traffic)
+        if has_service:
+            series.start()
+        place_calls(agent_network, pair, args.rate, random.Random(args.seed), lambda: (inject(pair), series.stop()))
         verdict = audit_calls(agent_network, pair)
+        for dialler in series.diallers:
+            verdict.violations.extend(dialler.find_overspending(pair.split_brain_periods))
         problems = [*map(str, verdict.violations), *find_leftover_call_state(pair.nodes)]
         problems += [f"bug: see the log of node {x.node_number}" for x in pair.nodes if x.count_tracebacks()]
     for node in pair.nodes if problems else ():
@@ -142,6 +152,7 @@ def run_calls(
     report = {
         "calls": len(calls),
         "answered": sum(bool(call.answered_legs) for call in calls),
+        "dialler_cents": [float(sum(dialler.list_charges())) for dialler in series.diallers],
         "longest_silence_s": round(max(map(audit.measure_silence_s, calls)), 1),
         "silence_by_fault": harm.summarize_silence(calls, pair.fault_log),
         "excused": verdict.excused_call_count,

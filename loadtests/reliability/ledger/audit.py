@@ -66,7 +66,8 @@ def audit_traffic(
         cdrs[traffic.find_call_by_dialled_uri(cdr["callee"])].append(cdr)
     for call in traffic.calls.values():
         original = call.call_before_transfer or call
-        has_failed = any(any(_find_call_violations(x)) for x in (original, original.transfer_target_call) if x)
+        parts = filter(None, (original, original.transfer_target_call))
+        has_failed = call.is_from_dialler or any(any(_find_call_violations(part)) for part in parts)
         found += [Violation(detail, call, kind) for kind, detail in _find_call_violations(call)]
         silence_s = 0.0 if has_failed else measure_silence_s(call, recoveries)
         if silence_s > _allow_silence_s(call, cdrs[call], len(recoveries)):
@@ -74,7 +75,7 @@ def audit_traffic(
             found.append(
                 Violation(f"for {silence_s:.1f} s that no failed relay explains ({periods})", call, Kind.SILENT)
             )
-        found += find_cdr_violations(call, cdrs[call], has_failed)
+        found += find_cdr_violations(call, cdrs[call], has_failed, traffic.decks)
     return AuditResult(*apply_excuses(found, excuses), len(all_cdrs) - len(merged))
 
 
@@ -132,8 +133,10 @@ def measure_silence_s(call: Call, excused: Iterable[Period] = ()) -> float:
 
 def _find_call_violations(call: Call) -> Iterator[tuple[Kind, str]]:
     """Yield the ways in which a call did not go as planned for its parties."""
-    yield from ((Kind.FAILED, problem) for problem in call.problems)
     yield from _find_open_legs(call)
+    if call.is_from_dialler:  # it has no plan, and `Dialler.find_overspending` judges its calls together
+        return
+    yield from ((Kind.FAILED, problem) for problem in call.problems)
     if call.problems or (call.call_before_transfer is not None and call.call_before_transfer.problems):
         return
     kind, answered = ALL_SCENARIOS[call.scenario_name], call.answered_legs

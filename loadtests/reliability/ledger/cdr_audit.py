@@ -9,6 +9,7 @@
 | Both parties were in the call | Lasts at least that long, unless it says that no node saw the end |
 | Both parties received RTP | Reports no missing audio |
 | Both parties had left the call | Lasts no longer |
+| A carrier with a rate deck answered | Has the cost of its duration in that carrier's own tariff, and otherwise none |
 
 The answer may have the time of a retransmitted 2xx only if the CDR says that it is inferred, and within its margin.
 """
@@ -16,10 +17,12 @@ The answer may have the time of a retransmitted 2xx only if the CDR says that it
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from fractions import Fraction
 from math import inf
 from typing import Any, Final
 
 from loadtests.reliability.ledger.agent import TIMEOUT_PSEUDO_STATUS, Leg
+from loadtests.reliability.ledger.tariffs import Decks, find_tariff
 from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import Kind, Violation
 
@@ -31,7 +34,7 @@ _AUDIO_CAUSES: Final = ("no_audio", "one_way_audio")
 _MAX_AUDIO_PAUSE_S: Final = 8.0  # the server reports audio that stopped ten seconds early
 
 
-def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> Iterator[Violation]:
+def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool, decks: Decks) -> Iterator[Violation]:
     """Yield the ways in which a call's CDRs, merged from all nodes, differ from what its parties observed.
 
     `has_failed` is True if the call did not go as planned, so that a party may have left it at any time.
@@ -45,6 +48,17 @@ def find_cdr_violations(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> It
     elif own_cdrs:
         for error in _find_errors(call, own_cdrs[0], has_failed):
             yield Violation(f"{error}, but it says {_summarize(own_cdrs[0])}", call, Kind.CDR_WRONG)
+    for cdr in cdrs if decks else ():
+        if (cents := _compute_cost(cdr, decks)) != 100 * Fraction(cdr.get("cost", 0)):
+            yield Violation(f"it cost {float(cents)} cents, but it says {_summarize(cdr)}", call, Kind.CDR_WRONG)
+
+
+def _compute_cost(cdr: Cdr, decks: Decks) -> Fraction:
+    """Return the cents that a CDR's carrier bills. The other rules check its gateway, number and duration."""
+    deck = decks.get(_last_gateway(cdr))
+    if deck is None or cdr["code"] != 200 or not cdr["number"]:
+        return Fraction(0)
+    return find_tariff(deck, cdr["number"]).charge(cdr["duration"])
 
 
 def _select_late_answers(call: Call, cdrs: Sequence[Cdr]) -> list[Cdr]:
@@ -145,5 +159,5 @@ def _last_gateway(cdr: Cdr) -> str:
 
 
 def _summarize(cdr: Cdr) -> str:
-    names = "did", "code", "duration", "reason", "gateways", "number", "billed_to", "inferred", "cause"
+    names = "did", "code", "duration", "reason", "gateways", "number", "billed_to", "cost", "inferred", "cause"
     return " ".join(str(cdr[name]) for name in names if cdr.get(name, "") != "")

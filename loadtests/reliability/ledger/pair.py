@@ -20,6 +20,7 @@ from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_until
 from loadtests.nodes.tutorial import basic_provider_policy, replace_patterns
 from loadtests.reliability.ledger import setup
+from loadtests.reliability.ledger.tariffs import DECKS, format_deck
 from loadtests.reliability.ledger.traffic import GATEWAY_IP_BY_ROLE, PHONES_IP, VIRTUAL_IP
 from loadtests.reliability.ledger.trunks import PBX_NETWORK
 from workers.clusterer.keys import generate_key_pair
@@ -68,6 +69,12 @@ class HighAvailabilityNode(Sipherd):
         else:  # an older version has its own schema
             command = [sys.executable, "-m", "sipherd", "db", "create", "-c", str(self.config_path)]
             subprocess.run(command, cwd=self.source_root, stdout=subprocess.DEVNULL, check=True)
+
+    def import_rates(self, carrier: str, text: str) -> None:
+        """Store a carrier's rate deck in the node's database."""
+        result = self.run_command("db", "import-rates", carrier, "-", "-c", str(self.config_path), stdin_text=text)
+        if result.returncode:
+            raise ServerFailed(f"the rate deck of {carrier} was rejected: {result.stderr}")
 
     def erase_disk(self) -> None:
         """Simulate a replaced disk: empty the node's runtime directory and recreate the database tables."""
@@ -175,7 +182,9 @@ class ActiveStandbyPair:
         self._uses_keepalived = uses_keepalived
         self.witness: RedisServer | None = None
         self.carrier_transport = ""  # with a value, the nodes also listen on TCP; see `setup.add_tcp`
-        self.has_service = False  # whether `start` also adds trunk customers, and users who forward their calls
+        self.has_service = (
+            False  # whether `start` also adds rate decks, trunk customers, and users who forward their calls
+        )
         # in monotonic time: when replication was cut, and when both nodes received traffic
         self.replication_outage_start_times: list[float] = []
         self.split_brain_periods: list[tuple[float, float]] = []
@@ -213,6 +222,8 @@ class ActiveStandbyPair:
         """Start both servers with `users` subscribers, and wait until those have been replicated to the standby."""
         self.configure()
         setup.add_users(self.active_node.database_url, users, self.has_service)
+        for carrier, deck in DECKS.items() if self.has_service else ():
+            self.active_node.import_rates(carrier, format_deck(deck))
         for node in self.nodes:
             self._boot(node)
         if not self._uses_keepalived:

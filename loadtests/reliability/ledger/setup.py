@@ -18,6 +18,7 @@ from loadtests.nodes.tutorial import (
     tutorial_policy,
 )
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.dialler import STOLEN_USERS
 from loadtests.reliability.ledger.tenant import MAIN_NUMBER, TENANT_DOMAIN, TENANT_SETTINGS, list_tenant_users
 from loadtests.reliability.ledger.traffic import (
     FORWARDING_PREFIXES,
@@ -101,11 +102,11 @@ def add_tcp(config: str, carrier_transport: str) -> str:
 def add_users(database_url: str, count: int, has_service: bool = False) -> None:
     """Add subscribers for the first `count` phone numbers.
 
-    With `has_service`, some forward, some are trunks, and there is a second tenant.
+    With `has_service`, some forward, some are trunks, some have a stolen password, and there is a second tenant.
     """
     prefixes = (SUBSCRIBER_PREFIX, *FORWARDING_PREFIXES * has_service)
     names = [f"{prefix}{serial:05}" for prefix in prefixes for serial in range(1, count + 1)]
-    names += [SUSPENDED_USER] * has_service
+    names += [SUSPENDED_USER, *STOLEN_USERS] * has_service
     _add_domain(database_url, DOMAIN, {name: settings_of_user(name) for name in names})
     if has_service:
         run_in_db_transaction(database_url, lambda db: convert_to_trunks(db, names))

@@ -18,6 +18,7 @@ from loadtests.phones.wire import ReceivedSipMessage
 from loadtests.reliability.ledger.agent import DOMAIN, TIMEOUT_PSEUDO_STATUS, Address, Leg, UserAgent
 from loadtests.reliability.ledger.habits import Habit
 from loadtests.reliability.ledger.scheduler import Scheduler
+from loadtests.reliability.ledger.tariffs import Decks
 from loadtests.reliability.ledger.tenant import (
     HUNT_GROUP_PREFIX,
     MAIN_NUMBER,
@@ -106,11 +107,17 @@ SERVICE_SCENARIOS: Final = FORWARDING_SCENARIOS | BUSINESS_SCENARIOS  # the basi
 ALL_SCENARIOS: Final = CALL_SCENARIOS | SERVICE_SCENARIOS
 ALL_SCENARIOS["suspended"] = CallScenario(0, LANDLINE_PREFIX, 403, ())  # the caller is; see trunks.py
 ALL_SCENARIOS["pbx busy"] = CallScenario(0, SUBSCRIBER_PREFIX, 486, ())  # a PBX has its own voicemail
+ALL_SCENARIOS["dialler"] = CallScenario(0, "", 200, CARRIERS)  # unless the cap is reached; see dialler.py
+ALL_SCENARIOS["dialler overflow"] = CallScenario(0, "", 200, ("south",))
+STOLEN_PREFIX: Final = f"{SUBSCRIBER_PREFIX}5"  # of the users whose password a dialler has
+STOLEN_CAP_CENTS: Final = 100
 
 
 def settings_of_user(number: str) -> dict[str, object]:
-    """Return the settings that a user needs for `FORWARDING_SCENARIOS`; there are none for other users."""
+    """Return the settings that a user needs for `FORWARDING_SCENARIOS` or for a dialler; other users have none."""
     prefix, serial = number[:-5], number[-5:]
+    if prefix == STOLEN_PREFIX:
+        return {"daily_cents": STOLEN_CAP_CENTS, "call_limit": 30}
     if prefix not in _FORWARDING_BY_PREFIX:
         return {}
     setting, target_prefix = _FORWARDING_BY_PREFIX[prefix]
@@ -138,6 +145,11 @@ class Call:
     held_at: float = 0.0  # when a party sent a re-INVITE
     hung_up_at: float = 0.0  # when a party ended the call on purpose, or lost power
     problems: list[str] = field(default_factory=list)
+
+    @property
+    def is_from_dialler(self) -> bool:
+        """True if a spending cap may reject the call, or end it at any time."""
+        return self.scenario_name.startswith("dialler")
 
     @property
     def carrier_number(self) -> str:
@@ -201,6 +213,7 @@ class SimulatedTraffic:
         self.calls: dict[str, Call] = {}  # by dialled number
         self.habits: Iterator[Habit] = repeat(Habit.NONE)  # of the callers that get an answer and stay with it
         self.default_scenarios = [*CALL_SCENARIOS]
+        self.decks: Decks = {}  # those that the nodes have; without any, the costs are not audited
         self.agents: dict[Address, UserAgent] = {}
         self._call_by_phone: dict[UserAgent, Call] = {}
         self.on_new_agent: Callable[[UserAgent], object] = lambda _: None
@@ -253,6 +266,16 @@ class SimulatedTraffic:
         self._register_then_dial(call, caller, phones)
         return call
 
+    def add_shared_phone(self, user: str) -> UserAgent:
+        """Return a new phone for any number of calls by `dial_from`."""
+        return self._add_agent("phone", user, (PHONES_IP, _FIRST_PHONE_PORT + len(self.agents)))
+
+    def dial_from(self, phone: UserAgent, call: Call) -> None:
+        """Start a call that has a number of its own, from a phone that is not registered."""
+        call.billed_user = f"{phone.user}@{phone.domain}"
+        self.calls[call.dialled_number] = call
+        self._dial(call, phone)
+
     def _add_caller(self, call: Call) -> UserAgent:
         if ALL_SCENARIOS[call.scenario_name].is_from_carrier:
             # A user agent cannot be the caller and the callee of one call.
@@ -287,7 +310,7 @@ class SimulatedTraffic:
         return agent
 
     def _add_phone(self, call: Call, user: str) -> UserAgent:
-        phone = self._add_agent("phone", user, (PHONES_IP, _FIRST_PHONE_PORT + len(self.agents)))
+        phone = self.add_shared_phone(user)
         self._call_by_phone[phone] = call
         return phone
 

@@ -45,13 +45,15 @@ def parse_names(text: str) -> tuple[str, ...]:
     return tuple(groups.get(text) or filter(None, text.split(",")))
 
 
-def parse_arguments() -> argparse.Namespace:
-    def seeds(text: str) -> range:
-        first, _, last = text.partition("-")
-        return range(int(first), int(last or first) + 1)
+def parse_seeds(text: str) -> range:
+    """Return the seeds of a number or of FIRST-LAST."""
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)
 
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
+    parser.add_argument("seeds", type=parse_seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", help=", ".join([*FAULTS, *LINK_FAULTS, *RELAY_FAULTS]))
     parser.add_argument(
         "--kinds", type=parse_names, default=tuple(CALL_SCENARIOS), help=", ".join([*ALL_SCENARIOS, *KINDS_BY_GROUP])

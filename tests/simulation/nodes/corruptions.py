@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Final
 
 from loadtests.reliability.ledger import audit
@@ -41,6 +42,9 @@ def _list_corruptions(call: Call, cdr: Cdr) -> Iterator[tuple[str, list[Cdr]]]:
     yield "longer", [{**cdr, "duration": cdr["duration"] + error_s}]
     if call.billed_user:
         yield "billed to another user", [{**cdr, "billed_to": "nobody@example.com"}]
+    if "cost" in cdr:
+        yield "a millionth dearer", [{**cdr, "cost": str(Decimal(cdr["cost"]) + Decimal("0.000001"))}]
+        yield "without its cost", [{name: value for name, value in cdr.items() if name != "cost"}]
     if call.mobiles:
         for payer in sorted({call.billed_user or "203.0.113.1", *call.forwarding_users} - {cdr["billed_to"]}):
             yield f"billed to {payer}", [{**cdr, "billed_to": payer}]

@@ -15,6 +15,7 @@ from loadtests.nodes.tutorial import add_anchoring, basic_provider_policy
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.cdr_audit import Cdr
 from loadtests.reliability.ledger.habits import Habit
+from loadtests.reliability.ledger.tariffs import DECKS
 from loadtests.reliability.ledger.traffic import (
     CALL_SCENARIOS,
     GATEWAY_IP_BY_ROLE,
@@ -125,6 +126,8 @@ class Simulation:
             if scenario.has_audio:
                 settings["media"] = {"rtpengine": ["127.0.0.1:2223"]}
             network.add_node(SimulatedNode(number, home, network, settings, node_policy))
+        for node in network.nodes if scenario.has_service else ():
+            node.decks = network.traffic.decks = DECKS
         self.faults = Faults(network, scenario.is_anycast)
         self.calls = network.traffic.calls
         self._lossy_periods: list[tuple[float, float]] = []  # the outages in which most packets got through

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields
 from functools import cache, partial
@@ -22,12 +22,18 @@ import orjson
 from loadtests.reliability.layouts.definitions import Settings, format_toml, merge_settings
 from loadtests.reliability.ledger import setup
 from loadtests.reliability.ledger.agent import DOMAIN, PASSWORD
+from loadtests.reliability.ledger.tariffs import Decks, Tariff
 from proxy.core.next_hop.locate import NextHopResult
+from proxy.dialog.billing.rate import MICROS_PER_CENT
+from proxy.features.gateways.gateway_sets import Gateways
 from proxy.features.media.anchoring import MediaAnchor
+from proxy.gateways.deck import Deck, DeckRow, Terms, pack_prefix
+from proxy.gateways.rate_table import RateTable
 from proxy.shm.changes import MAX_RING_READERS
 from proxy.shm.worker_table import WorkerCommand, WorkerPhase
 from proxy.sip.address import Address, parse_address
 from proxy.storage import queries
+from sipherd.testing.tables import without_descriptor
 from tests.support.cluster.simulated_machine import Crash, Machine
 from tests.support.cluster.simulated_users import install_simulated_users
 from workers.clusterer.process import ClustererProcess
@@ -94,6 +100,15 @@ def _shared_resources() -> tuple[SharedLogLevels, ConfigReloadCoordinator, list[
     return SharedLogLevels("notice"), ConfigReloadCoordinator(), fds
 
 
+def _build_rate_table(deck: Mapping[str, Tariff]) -> RateTable:
+    rows = []
+    for prefix, tariff in deck.items():
+        fee = int(tariff.fee * MICROS_PER_CENT)
+        terms = Terms(connection_fee=fee, first_increment_s=tariff.first_s, increment_s=tariff.then_s)
+        rows.append(DeckRow(pack_prefix(prefix), terms, int(tariff.per_minute * MICROS_PER_CENT)))
+    return without_descriptor(RateTable.create(None, Deck.from_rows(sorted(rows))))
+
+
 def to_sockaddr(address: tuple[str, int]) -> bytes:
     return parse_address(address[0].encode(), address[1]).sockaddr
 
@@ -150,6 +165,8 @@ class SimulatedNode:
         self.crash_after_sends = -1  # a worker crashes instead of sending a later datagram
         self.on_crash: Callable[[str], object] = lambda _role: None
         self.errors: list[str] = []
+        self.warnings: list[str] = []
+        self.decks: Decks = {}  # each worker gets them at its start
         self.queues: dict[int, deque[tuple[bytes, bytes]]] = {}  # by socket
         self.frames: list[bytes] = []
         self.address_watcher = SimpleNamespace(
@@ -356,6 +373,8 @@ class SimulatedNode:
             self._network.trace(f"node {self.number} logs {text}")
             if text.startswith("error"):
                 self.errors.append(text)
+            elif text.startswith("warning"):
+                self.warnings.append(text)
             return True
 
         return Log(LoggerSettings(role, 0, uses_json_format=False), _shared_resources()[0], write)
@@ -414,6 +433,8 @@ class SimulatedNode:
         worker.lifecycle.wait_for_supervisor, worker.max_idle_between_heartbeats_s = (on_wait, on_sleep)
         with suppress(_Started):
             worker.serve()
+        for carrier, deck in self.decks.items():
+            worker.worker_context.features[Gateways].rate_tables[carrier] = _build_rate_table(deck)
         worker.poller.close()
         worker.lifecycle.poller = SimpleNamespace(unregister=lambda _fd: None)
         return worker  # type: ignore[no-any-return]

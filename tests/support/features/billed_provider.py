@@ -5,34 +5,25 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from fractions import Fraction
-from math import ceil
 from types import SimpleNamespace
 from typing import Any
 
 import orjson
 
+from loadtests.phones.wire import SAMPLE_AUDIO_SDP
+from loadtests.reliability.ledger.tariffs import Tariff
 from proxy.dialog.encoding.header import read_next_check_s
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.spending.totals import list_total_keys
 from proxy.shm.history import EventKind
+from proxy.sip.header_ids import RECORD_ROUTE
 from sipherd.testing.fake_worker import Sent
-from tests.support.features.provider_kit import NAMES, NORTH, SOUTH, Provider
+from sipherd.testing.policy_kit import credentials
+from tests.support.features.provider_kit import ALICE, NAMES, NORTH, PHONES, SOUTH, Provider
 from workers.settings.script_tables import TableSettings
 from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
-
-@dataclass
-class Tariff:
-    """A carrier's own idea of its prices, in cents. It shares no arithmetic with the server."""
-
-    per_minute: Fraction
-    fee: Fraction = Fraction(0)
-    first_s: int = 60
-    then_s: int = 60
-
-    def charge(self, seconds: float) -> Fraction:
-        further = max(ceil((round(seconds, 3) - self.first_s) / self.then_s), 0)
-        return self.fee + self.per_minute * (self.first_s + further * self.then_s) / 60
+_SDP: Any = {"headers": {"Content-Type": "application/sdp"}, "body": SAMPLE_AUDIO_SDP}
 
 
 @dataclass
@@ -88,11 +79,31 @@ class BilledProvider(Provider):
 
     def connect(self, invite: Sent) -> Call:
         """Answer and acknowledge a call."""
-        sent = self.answer(invite, 200)
+        sent = self.answer(invite, 200, **_SDP)
         answer = next(each for each in sent if each.line.startswith("200"))
         call = self.calls[invite.header("Call-ID")] = Call(invite, answer, self.world.now)
         self.respond(sent + self.follow_up(answer, "ACK"))
         return call
+
+    def transfer(self, call: Call, number: str) -> None:
+        """Let Alice transfer the carrier of her call to a number. A carrier that gets the new call answers it."""
+        answer, source = call.answer, f"{PHONES[ALICE]}:5060"
+        uri = answer.header("Contact").strip("<>")
+
+        def refer(cseq: int, *headers: str) -> list[Sent]:
+            lines = [
+                f"REFER {uri} SIP/2.0",
+                f"Via: SIP/2.0/UDP {source};branch=z9hG4bKrefer{cseq}",
+                *(f"Route: {route.decode()}" for route in answer.message.values(RECORD_ROUTE)[::-1]),
+                *(f"{name}: {answer.header(name)}" for name in ("From", "To", "Call-ID")),
+                f"CSeq: {cseq} REFER",
+                f"Refer-To: <sip:{number}@example.com>",
+            ]
+            return self.receive("\n".join([*lines, *headers]), source=source)
+
+        challenge = refer(101)[-1].message
+        sent = refer(102, credentials(challenge, "REFER", uri, ALICE, "secret"))
+        self.respond(sent + self.advance(0.1), answers_calls=True)
 
     def end(self, call: Call) -> None:
         if call.ended_at is None:
@@ -120,13 +131,18 @@ class BilledProvider(Provider):
         written = [cdr for cdr in self.cdrs if cdr["call_id"] == sent.header("Call-ID")]
         return written[0] if written else super().cdr(sent)
 
-    def respond(self, messages: list[Sent]) -> None:
+    def respond(self, messages: list[Sent], answers_calls: bool = False) -> None:
         for sent in messages:
             method, call = sent.message.is_request and sent.message.method, self.calls.get(sent.header("Call-ID"))
             if method == "BYE" and call and call.ended_at is None and sent.to == call.invite.to:
                 call.ended_at = sent.at
-            if method in ("BYE", "OPTIONS"):
-                self.respond(self.answer(sent, 200))
+            is_new_call = answers_calls and is_at_carrier(sent) and call is None
+            if is_new_call:
+                self.calls[sent.header("Call-ID")] = Call(sent, sent, self.world.now)
+            if is_new_call or (method == "INVITE" and sent.message.to_tag):
+                self.respond(self.answer(sent, 200, **_SDP), answers_calls)
+            elif method in ("BYE", "OPTIONS", "NOTIFY"):
+                self.respond(self.answer(sent, 200), answers_calls)
 
 
 def is_at_carrier(sent: Sent) -> bool:

@@ -28,7 +28,7 @@ def audit_call(excuses, *, hung_up_at=20.0, bye_at=20.0, last_acked_at=10.0, **c
     call.callees = [Leg(traffic.gateways["south"], "", "", "", "", ended_at=20.0, **times)]
     call.hung_up_at = hung_up_at
     cdr = {"did": 1, "callee": f"sip:{call.dialled_number}@x", "number": call.dialled_number, "callee_tag": ""}
-    cdr |= {"code": 200, "duration": 10, "reason": "Upstream BYE", "gateways": "south"} | changes
+    cdr |= {"code": 200, "duration": 10, "reason": "Upstream BYE", "gateways": "south", "billed_to": ""} | changes
     return {violation.kind for violation in audit.audit_traffic(traffic, [cdr], excuses).violations}
 
 
