@@ -195,6 +195,7 @@ class SimulatedNode:
         self.tables = open_shared_tables(self.config, self._create_log("supervisor"))
         if STORAGE not in self.helpers:
             self.tables.storage_status.write(STORAGE_STATUS)
+            self.tables.gateways.count_db_load_attempt()  # the workers wait for the rate decks
         self.workers, self.replaced_workers = WORKERS[: len(self.workers)], ()
         self._mailbox = IpcMailbox.open(1 << 18)
         self._sockets = _shared_resources()[2][5 : 5 + len(self.workers)]
