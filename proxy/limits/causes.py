@@ -319,14 +319,14 @@ PRICE_LIMIT: Final = _declare(
     "every carrier's price is above the user's maximum",
     "`sipherd explain` shows the prices. If the user may pay them, raise `max_cents_per_minute`.",
 )
-BARRED_NUMBER: Final = _declare(
+_declare(
     b"barred_number",
     "the user may not call this class of numbers",
     "Remove the class from the user's or the tenant's `barred`, or add an expensive class to `allowed`.",
 )
-INVALID_NUMBER: Final = _declare(
+_declare(
     b"invalid_number",
     "the dialled number is invalid or unassigned",
     "`sipherd explain` shows how it was read. A number in `[service] numbers` needs a user.",
 )
-BLOCKED_CALLER: Final = _declare(b"blocked_caller", "the callee blocks this caller, or all anonymous ones")
+_declare(b"blocked_caller", "the callee blocks this caller, or all anonymous ones")

@@ -21,6 +21,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import NEXT_TIMER_CHECK_AT_S_OFFSET
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.policy_tools.services import PolicyServices
+from proxy.features.spending.totals import SPENDING_TABLE
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
 from sipherd.testing.configured import LazyKeyValueTables, fake_worker_options
@@ -147,6 +148,7 @@ class _Sweep(DialogExpirySweep):
         file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=self._has_cdr, append=self._append_cdrs)
         super().__init__(context, node.bridged_calls.dialog_tracker, file)
         self._node = node
+        self._spending_table = node.worker.features[PolicyServices].tables[SPENDING_TABLE]
 
     def _has_cdr(self, line: bytes) -> bool:
         return orjson.loads(line) in self._node.cdrs
