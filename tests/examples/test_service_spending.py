@@ -211,6 +211,7 @@ def test_carrier_above_the_maximum_price_is_skipped(provider):
     [
         ({"daily_cents": 0}, MOBILE, "403 Spending cap reached", "spending_cap"),
         ({"max_cents_per_minute": 4}, MOBILE, "403 Price too high", "price_limit"),
+        ({"call_limit": 0}, MOBILE, "486 Too many calls", "call_limit"),
         ({}, PREMIUM, "403 Number barred", "barred_number"),
         ({}, "+4930555999", "404 Not Found", "invalid_number"),
     ],

@@ -34,7 +34,7 @@ INSTRUCTION_LIMITS = {
     "call@2": 169_800,
     "between": 542_300,
     "provider-carrier": 435_100,
-    "service-carrier": 747_000,
+    "service-carrier": 823_000,
     "tcp-call": 233_000,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
@@ -45,9 +45,9 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "tracked": 212_300,
         "hidden": 436_000,
         "provider-phone": 394_700,
-        "service-phone": 616_300,
+        "service-phone": 618_300,
         "media": 962_400,
-        "trunk": 344_800,
+        "trunk": 348_000,
         "tcp-refresh": 37_500,
     }
 if IS_FULL_SIZE and shutil.which("rtpengine"):
