@@ -15,7 +15,8 @@ cdef unsigned int _URGENT_FLAGS
 
 cdef class DialogExpirySweep(DialogSweep):
     cdef object _event_history_writer, _process_context, _log, _cdr_file, _timer_messages
-    cdef object _routine_messages, _spending_table
+    cdef object _routine_messages
+    cdef public object spending_table
     cdef list _routine_dialogs
     cdef DialogStore _dialog_store
     cdef tuple _cdr_variables

@@ -75,7 +75,7 @@ class DialogExpirySweep(DialogSweep):
         self._cdr_retry_at = 0
         self._ended_dialogs: list[Dialog] = []
         self._queued_ended_dialog_bytes = 0
-        self._spending_table: ScriptTable | None = None
+        self.spending_table: ScriptTable | None = None
 
     def _webhook_reports_ended_calls(self) -> bool:
         """Return True if ended calls must be passed to the webhook before they are removed."""
@@ -173,11 +173,11 @@ class DialogExpirySweep(DialogSweep):
         return True
 
     def _settle(self, dialog: Dialog) -> None:
-        if self._spending_table is None:
-            self._spending_table = open_spending_table(self._process_context, self._read_wall_ms)
+        if self.spending_table is None:
+            self.spending_table = open_spending_table(self._process_context, self._read_wall_ms)
         try:
-            if self._spending_table is not None:
-                settle_call(self._spending_table, dialog, self._dialog_store.wall)
+            if self.spending_table is not None:
+                settle_call(self.spending_table, dialog, self._dialog_store.wall)
         except TableError as error:  # the call counts with what it had reserved
             self._log.warning("cannot settle a call's cost", call_id=dialog.call_id, reason=error)
 

@@ -148,7 +148,7 @@ class _Sweep(DialogExpirySweep):
         file: Any = SimpleNamespace(open=lambda: None, has_recent_cdr=self._has_cdr, append=self._append_cdrs)
         super().__init__(context, node.bridged_calls.dialog_tracker, file)
         self._node = node
-        self._spending_table = node.worker.features[PolicyServices].tables[SPENDING_TABLE]
+        self.spending_table = node.worker.features[PolicyServices].tables[SPENDING_TABLE]
 
     def _has_cdr(self, line: bytes) -> bool:
         return orjson.loads(line) in self._node.cdrs
