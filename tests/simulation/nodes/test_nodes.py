@@ -37,9 +37,6 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     "seeds",
     [
         f"0-{sized(2, full=19)}",
-        "361394 7000118 --faults=links",
-        "76851080078 236004892064 --corrupt",
-        "7001238 9000811",
         f"20-{sized(27, full=99)} --short",
         f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
@@ -76,6 +73,9 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "310345 --faults=links",
         "340439 --faults=links",
         "351530",
+        "361394 7000118 --faults=links",
+        "76851080078 236004892064 --corrupt",
+        "7001238 9000811",
         "361887 --faults=links",  # a re-INVITE has not reached the callee when the node fails
         "121397871046 --corrupt --faults=links",
         "159360879191 121397871008 121397871069 --corrupt",  # the new node sees only a retransmitted 2xx
