@@ -148,7 +148,7 @@ class DialogMaintenance:
     def _wake_archiver(self) -> None:
         """Have new CDRs copied now, because the peers are about to remove their records of those calls."""
         context = self._process_context
-        if context.config.keeps_cdr_copies:
+        if context.config.keeps_cdr_copies and context.config.cluster.is_clustering_enabled:
             written = context.tables.process_table.counters(context.process_table_row).get(CDR_WRITTEN)
             if written != self._written_cdr_count:
                 self._written_cdr_count = written
