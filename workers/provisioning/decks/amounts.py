@@ -60,7 +60,7 @@ def parse_amount(cell: str) -> Amount:
     text = cell.strip()
     if not text[:1].isdigit() or not text[-1].isdigit():
         text = _CENTS_PATTERN.sub("", _CURRENCY_PATTERN.sub("", _PER_MINUTE_PATTERN.sub("", text)).strip()).strip()
-    if _FREE_PATTERN.fullmatch(text):
+    if _FREE_PATTERN.fullmatch(text) or (text == "-" and find_currencies(cell)):  # Excel's accounting format
         return Amount(Decimal(0), "")
     grouped = None if isinstance(cell, NumericCell) else _GROUPED_NUMBER_PATTERN.fullmatch(text)
     if (plain := _PLAIN_NUMBER_PATTERN.fullmatch(text)) and (plain[1] or plain[3]):

@@ -34,7 +34,7 @@ _PATTERNS: Final = (
     ("status", r"\b(status|indicator|indication)\b"),
     ("status", r"\b(changes?|increase|[äa]e?nderung)\b"),
     ("status", r"\b(comments?|remarks?|notes?|bemerkung(en)?|kommentar|hinweis)\b"),
-    ("fee", r"\b(connect(ion)?|set ?up|per call|call fee|flag ?fall|surcharge|verbindungs\w+|pro anruf)\b"),
+    ("fee", r"^fee$|\b(connect(ion)?|set ?up|per call|call fee|flag ?fall|surcharge|verbindungs\w+|pro anruf)\b"),
     (
         "first_increment",
         rf"\b(initial|init|first|1st|minimum|min) ({_INCREMENT}|billing|duration|time|sec\w*|period)\b",

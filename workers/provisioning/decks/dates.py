@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import datetime, time, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo
 
 from dateutil import parser
 
@@ -16,6 +17,13 @@ _SERIAL_EPOCH: Final = datetime(1899, 12, 30)
 _OFFSET_LABEL_PATTERN: Final = re.compile(r"(?:GMT|UTC)\s*(?=[-+][0-9])")  # dateutil would invert the sign after it
 _HOURS_BY_ZONE: Final = {"UTC": 0, "GMT": 0, "Z": 0, "CET": 1, "CEST": 2, "EST": -5, "EDT": -4, "PST": -8, "PDT": -7}
 _ZONE_PATTERN: Final = re.compile(r"\b(?:GMT|UTC) ?([-+])([01]?[0-9])(?::?([0-5][0-9]))?\b")
+# A title that says CET means the local time there, also in summer.
+_PLACE_BY_ZONE: Final = {
+    **dict.fromkeys(("CET", "CEST", "MEZ", "MESZ"), "Europe/Berlin"),
+    **dict.fromkeys(("EST", "EDT"), "America/New_York"),
+    **dict.fromkeys(("PST", "PDT"), "America/Los_Angeles"),
+}
+_ZONE_NAME_PATTERN: Final = re.compile(rf"\b(?:{'|'.join(_PLACE_BY_ZONE)}|[A-Z][a-z]+/[A-Z][A-Za-z_]+)\b")
 _MAX_CHARS: Final = 64
 _LAST_YEAR: Final = 2200  # a later date stands for never
 
@@ -51,11 +59,18 @@ def parse_date(cell: str, zone: tzinfo, is_end: bool = False) -> DateReadings:
 
 
 def find_time_zone(text: str) -> tzinfo | None:
-    """Return the first offset such as GMT+2 in a heading or a title, or None."""
+    """Return the first offset such as GMT+2 in a heading or a title, or else the first zone's name, or None."""
     if (match := _ZONE_PATTERN.search(text)) is None:
-        return None
+        return next(filter(None, map(_find_named_zone, _ZONE_NAME_PATTERN.findall(text))), None)
     offset = timedelta(hours=int(match[2]), minutes=int(match[3] or 0))
     return timezone(-offset if match[1] == "-" else offset)
+
+
+def _find_named_zone(name: str) -> tzinfo | None:
+    try:
+        return ZoneInfo(_PLACE_BY_ZONE.get(name, name))
+    except (KeyError, ValueError, OSError):  # such as Europe/Mobile
+        return None
 
 
 def _parse(text: str, is_day_first: bool, default: datetime) -> datetime:

@@ -73,6 +73,7 @@ class DeckFile:
             raise SipherdError(str(error)) from None
         self._entries.sort()
         self._check_notation()
+        self.has_increments = self._terms_reader.has_increments
         self.row_count = len(self._entries)
         self.currency = self._terms_reader.find_currency()
         self.starts_at = min(self._to_future(source.offer.terms.effective_at) for source in self._sources)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from proxy.dialog.billing.rate import Rate
 from proxy.errors import SipherdError
-from proxy.gateways.deck import BLOCKED, DELETED, TYPICAL_CALL_MS, Deck, DeckRow, Terms, unpack_prefix
+from proxy.gateways.deck import BLOCKED, DELETED, PRICED, TYPICAL_CALL_MS, Deck, DeckRow, Terms, unpack_prefix
 from proxy.gateways.rate_table import RateTable
 from workers.provisioning.csv_import import TerminalProgressLine
 from workers.provisioning.decks.deck_file import DeckFile, Timeline, drop_past
@@ -55,6 +55,8 @@ def merge_deck(
             progress.show("Comparing prefixes", number, max(number, len(old), file.row_count))
             if not listed and not is_partial:
                 listed = [DeckRow(before[0].key, Terms(file.starts_at, DELETED), 0, before[0].destination)]
+            elif is_partial and before:
+                listed = [_complete_from_stored(row, before, file) for row in listed]
             after = _overlay(before, listed)
             counts[_classify(before, after, listed)] += 1
             if after and after[-1].terms.effective_at:
@@ -87,6 +89,18 @@ def _pair_timelines(old: Deck, file: DeckFile, now: int) -> Iterator[tuple[Timel
     while before is not None:
         yield before, []
         before = next(stored, None)
+
+
+def _complete_from_stored(row: DeckRow, stored: Timeline, file: DeckFile) -> DeckRow:
+    """Return a partial file's row with what the file has no column for, from the stored row that it replaces."""
+    priced = [each for each in stored if each.terms.status == PRICED]
+    if not priced or row.terms.status != PRICED:
+        return row
+    old = next((each for each in reversed(priced) if each.terms.effective_at <= row.terms.effective_at), priced[0])
+    terms = row.terms if "fee" in file.columns else row.terms._replace(connection_fee=old.terms.connection_fee)
+    if not file.has_increments:
+        terms = terms._replace(first_increment_s=old.terms.first_increment_s, increment_s=old.terms.increment_s)
+    return row._replace(terms=terms, destination=row.destination or old.destination)
 
 
 def _overlay(before: Timeline, listed: Timeline) -> Timeline:

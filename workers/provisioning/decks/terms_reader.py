@@ -88,6 +88,11 @@ class TermsReader:
         self._default_increments = self._read_default("increment", options.increments, _parse_increment_pair) or ()
         self._default_start = self._read_default("effective", options.effective, self._parse_start) or 0
 
+    @property
+    def has_increments(self) -> bool:
+        """True if the file or an option names the increments."""
+        return bool(self._default_increments) or any(name.endswith("increment") for name in self._columns)
+
     def read_offer(self, cells: dict[str, str]) -> Offer:
         """Return what a row says, or raise CellError."""
         terms, ends_at = self._read_terms(*map(cells.__getitem__, self._columns))
@@ -145,7 +150,8 @@ class TermsReader:
         further = read_cell("increment", next_cell, amounts.parse_increments) if next_cell else ()
         seconds = (*first, *further) or self._default_increments
         if not seconds:
-            self.notes["rows without increments are billed as 60/60; if that is wrong, pass --increments"] = None
+            subject = "new prefixes" if self._options.scope == "partial" and not self.has_increments else "rows"
+            self.notes[f"{subject} without increments are billed as 60/60; if that is wrong, pass --increments"] = None
             return 60, 60
         if not seconds[-1]:
             raise CellError("increment" if further else "first_increment", "an increment of 0 seconds is impossible")

@@ -51,6 +51,25 @@ def test_file_that_lacks_most_prefixes_needs_a_decision():
     assert list_prefixes(import_deck(amendment, old, scope="complete")) == "49100"
 
 
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("prefix,price\n43664,0.08\n", "0.08 1/1 +0.05"),
+        ("prefix,price,increment\n43664,0.08,60/1\n", "0.08 60/1 +0.05"),
+        ("prefix,price,fee\n43664,0.08,$-\n", "0.08 1/1"),
+    ],
+)
+def test_partial_file_keeps_what_it_has_no_column_for(content, expected):
+    old = import_deck("prefix,price,fee,increment\n43664,0.079,0.05,1/1\n")
+    assert look_up(import_deck(content, old, scope="partial"), "436641234") == expected
+
+
+@pytest.mark.parametrize("title", ["Time zone: CET", "Time zone:,Europe/Berlin", "Europe/Mobile. All times are CET"])
+def test_title_names_the_time_zone(title):
+    new = import_deck(f"{title}\nprefix,price,valid from\n49,0.03,2030-07-01 00:00\n")
+    assert [look_up(new, "4930", f"2030-06-30T{time}") for time in ("21:59:59", "22:00")] == [None, "0.03 60/60"]
+
+
 def test_partial_file_keeps_the_currency():
     old = import_deck("prefix,price EUR\n49,0.01\n")
     assert import_deck("prefix,price\n33,0.01\n", old, scope="partial").encoded.revision.currency == "EUR"
