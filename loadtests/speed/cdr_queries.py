@@ -145,12 +145,12 @@ def run_queries(directory: Path, from_s: int, counts: Counter[str]) -> bool:
     counts.update({"day": day_count, "day priced": day_count // 2})
     queries = {
         "start-up": ("", ["--from", str(from_s - 9 * 86_400), "--to", str(from_s - 8 * 86_400)]),
-        "customer, from the disk": ("customer", [*month, "--user", user]),
-        "customer": ("customer", [*month, "--user", user]),
+        "customer, from the disk": ("customer", [*month, "--user", user, "--internal"]),
+        "customer": ("customer", [*month, "--user", user, "--internal"]),
         "number": ("customer", [*month, "--number", user.partition("@")[0]]),
-        "tenant": ("tenant", [*month, "--tenant", user.partition("@")[2]]),
-        "tenant as CSV": ("tenant", [*month, "--tenant", user.partition("@")[2], "--format", "csv"]),
-        "tenant as XLSX": ("tenant", [*month, "--tenant", user.partition("@")[2], "--format", "xlsx"]),
+        "tenant": ("tenant", [*month, "--tenant", user.partition("@")[2], "--internal"]),
+        "tenant as CSV": ("tenant", [*month, "--tenant", user.partition("@")[2], "--internal", "--format", "csv"]),
+        "tenant as XLSX": ("tenant", [*month, "--tenant", user.partition("@")[2], "--internal", "--format", "xlsx"]),
         "day as CSV": ("day", [*day, "--format", "csv"]),
         "everything": ("everything", month),
     }

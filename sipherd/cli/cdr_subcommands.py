@@ -63,8 +63,11 @@ REPORT_ARGUMENTS: Final = (
     declare_argument("--tenant", metavar="DOMAIN", help="only the calls billed to or answered by this domain's users"),
     declare_argument("--direction", choices=("outgoing", "incoming"), help="only those billed to, or answered by them"),
     declare_argument("--number", help="only the calls from or to this number, in any notation"),
-    declare_argument("--carrier", metavar="GATEWAY", help="only the calls that this gateway accepted or rejected"),
+    declare_argument(
+        "--carrier", metavar="GATEWAY", help="only the calls for which this gateway was the last one tried"
+    ),
     declare_argument("--answered", action="store_true", help="only the answered calls"),
+    declare_argument("--internal", action="store_true", help="with --user or --tenant, also show carriers and costs"),
     declare_argument(
         "--totals-by",
         choices=("user", "tenant", "carrier", "day"),

@@ -21,7 +21,7 @@ from workers.system.terminal_json import terminal_safe_json
 
 CALL_COLUMNS: Final = (
     *("start", "answer", "end", "duration", "billed_to", "caller_id", "withheld", "dialled", "called_user"),
-    *("carrier", "code", "cause", "cost", "call_id", "did"),
+    *("carrier", "code", "cause", "cost", "cost_estimated", "call_id", "did"),
 )
 _LAST_PRINTABLE_S: Final = 253_000_000_000
 _CACHED_TIMES: Final = 4_096  # at high call rates, many calls share a second
@@ -96,6 +96,7 @@ def _make_row(call: Call, make_time_cell: Callable[[int], Cell]) -> Sequence[Cel
         code if type(code) is int else None,
         fields.read_text(cdr, "cause"),
         None if cost == fields.NO_AMOUNT else Decimal(format_amount(cost)),
+        "yes" if cdr.get("cost_estimated") else "",
         fields.read_text(cdr, "call_id"),
         fields.read_text(cdr, "did"),
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
@@ -24,6 +25,11 @@ _PAYER_FIELDS: Final = frozenset(
     {"billed_to", "forwarded_by", "transferred_by", "cost", "price_per_minute", "billed_seconds", "cost_estimated"}
 )
 _PRESENTED_FIELDS: Final = frozenset({"caller", "caller_id", "call_id", "attest", "verstat"})
+# What the provider buys from whom.
+_PROVIDER_FIELDS: Final = frozenset(
+    {"cost", "price_per_minute", "billed_seconds", "cost_estimated", "gateways", "destination", "failed_attempts"}
+    | {"invoice_numbers", "profiles", "variables", "forks", "details"}
+)
 
 
 class InvalidFilterError(SipherdError):
@@ -44,6 +50,7 @@ class Selection:
     carrier: str = ""
     direction: str = ""
     is_answered_only: bool = False
+    is_internal: bool = False  # a user's or a tenant's calls have their carriers and costs too
     home: Home = field(default_factory=Home, compare=False)
 
     def list_term_choices(self) -> list[set[str]]:
@@ -71,6 +78,8 @@ class Selection:
                 return None
             if not is_payer or cdr.get("forwarded_by") or cdr.get("transferred_by"):
                 cdr = _hide_other_party(cdr, is_payer)
+            if not self.is_internal:
+                cdr = _keep_only(cdr, cdr.keys() - _PROVIDER_FIELDS)
         # This comes last, because a search for a withheld number would otherwise confirm it.
         return cdr if not self.number or self._has_number(cdr) else None
 
@@ -91,12 +100,17 @@ def _hide_other_party(cdr: CdrFields, is_payer: bool) -> CdrFields:
     # Without `caller_id`, a CDR does not say whether the number was withheld.
     is_presented = cdr.get("caller_id") and not cdr.get("withheld")
     shown = _CALL_FIELDS.union(_PAYER_FIELDS if is_payer else (), _PRESENTED_FIELDS if is_presented else ())
-    extract = {
+    extract = _keep_only(cdr, shown)
+    return extract if is_presented else {**extract, "caller": _ANONYMOUS_URI}
+
+
+def _keep_only(cdr: CdrFields, shown: Set[str]) -> CdrFields:
+    """Return a CDR whose other texts, lists and objects are empty, and whose other values are left out."""
+    return {
         name: value if name in shown else type(value)()
         for name, value in cdr.items()
         if name in shown or isinstance(value, str | list | dict)
     }
-    return extract if is_presented else extract | {"caller": _ANONYMOUS_URI}
 
 
 def parse_selection(
@@ -109,6 +123,7 @@ def parse_selection(
     carrier: str | None = None,
     direction: str | None = None,
     answered: bool = False,
+    internal: bool = False,
 ) -> Selection:
     """Return the selection for filters as a person has entered them. Raise InvalidFilterError.
 
@@ -121,6 +136,7 @@ def parse_selection(
         carrier: The name of a gateway.
         direction: "outgoing" for the calls that are billed to the user or tenant, "incoming" for those to it.
         answered: Leave out the calls that were not answered.
+        internal: Also show the carriers and the costs of a user's or a tenant's calls.
     """
     for name, text in (("user", user), ("tenant", tenant), ("number", number), ("carrier", carrier)):
         # An unset variable of a script must not give one customer the calls of all.
@@ -132,7 +148,8 @@ def parse_selection(
         raise InvalidFilterError("direction", "must be outgoing or incoming, and needs a user or a tenant")
     domain = (tenant or "").strip().lower()
     names = _list_user_names(user.strip(), domain or default_domain, home) if user else frozenset()
-    return Selection(names, domain, (number or "").strip(), (carrier or "").strip(), direction or "", answered, home)
+    number, carrier = (number or "").strip(), (carrier or "").strip()
+    return Selection(names, domain, number, carrier, direction or "", answered, internal, home)
 
 
 def _list_user_names(text: str, default_domain: str, home: Home) -> frozenset[str]:

@@ -32,8 +32,9 @@ CDR_FILTERS: Final = {
     "tenant": "Only the calls billed to or answered by a user of this domain.",
     "direction": "`outgoing` for only the calls billed to the user or tenant, `incoming` for those answered by it.",
     "number": "Only the calls from or to this number, in any notation.",
-    "carrier": "Only the calls that this gateway accepted or rejected.",
+    "carrier": "Only the calls for which this gateway was the last one tried.",
     "answered": "`true` for only the answered calls.",
+    "internal": "`true` to show the carriers and the costs of a user's or a tenant's calls too.",
 }
 CDR_TOTALS_PARAMETERS: Final = CDR_FILTERS | {"by": "Also the totals by `user`, `tenant`, `carrier` or `day`."}
 _CURSOR: Final = re.compile(r"([0-9]{1,15})\.([0-9]{1,9})")  # an end in ms, and how many calls with it were returned
@@ -124,16 +125,22 @@ def _start_query(config: Config, filters: dict[str, str], after_ms: int = 0) -> 
     from workers.cdrs.selection import InvalidFilterError, parse_selection
 
     from_ms, to_ms = _pop_time_ms(filters, "from") or 0, _pop_time_ms(filters, "to")
-    answered = filters.pop("answered", "false")
-    if answered not in ("true", "false"):
-        raise make_invalid_value_error(("answered",), "must be true or false")
+    answered, internal = _pop_flag(filters, "answered"), _pop_flag(filters, "internal")
     try:
         default_domain = next(iter(config.node.domains), "")
-        selection = parse_selection(config.service.home, default_domain, answered=answered == "true", **filters)
+        selection = parse_selection(
+            config.service.home, default_domain, answered=answered, internal=internal, **filters
+        )
         query = CdrCopies(config).query(max(from_ms, after_ms), to_ms)
     except InvalidFilterError as error:
         raise make_invalid_value_error((error.name if error.name in filters else "from",), error.reason) from None
     return query, query.read(selection)
+
+
+def _pop_flag(filters: dict[str, str], name: str) -> bool:
+    if (text := filters.pop(name, "false")) not in ("true", "false"):
+        raise make_invalid_value_error((name,), "must be true or false")
+    return text == "true"
 
 
 def _pop_time_ms(filters: dict[str, str], name: str) -> int | None:

@@ -92,6 +92,14 @@ def test_extract_shows_the_own_withheld_number_and_a_presented_one(report):
     assert [cdr.get("caller_id") for cdr in report("--user", ANNA)] == ["+4930555100", "+494012345", None]
 
 
+@pytest.mark.parametrize("customer", [("--user", ANNA), ("--tenant", "a.example")])
+@pytest.mark.parametrize("options", [("--format", "json"), ("--format", "csv"), ("--totals-by", "carrier")])
+def test_extract_has_carriers_and_costs_only_on_request(report, customer, options):
+    cdrs = {"out": CDRS["out"] | {"cost": "0.123", "failed_attempts": [{"gateway": "south"}]}}
+    extract, internal = (str(report(*customer, *options, *more, cdrs=cdrs)) for more in ((), ("--internal",)))
+    assert [text in each for each in (extract, internal) for text in ("south", "0.123")] == [False, False, True, True]
+
+
 def test_totals_are_exact(report):
     assert report("--totals-by", "carrier")[1:] == [
         {"carrier": "north", "calls": 1, "answered": 0, "duration": "0.000", "priced": 0, "cost": "0.00"},
