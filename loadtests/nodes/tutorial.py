@@ -13,6 +13,7 @@ _ROOT: Final = Path(__file__).parents[2]
 _INSTALL_LINE: Final = "install(Service)\n"
 _SERVICE_POLICY: Final = f"import sipherd\nfrom sipherd.service import Service, install\n\n{_INSTALL_LINE}"
 _ROUTE_LINE: Final = "async def route(self, request: sipherd.Request, caller, dialled):\n"
+_MOBILE_SECTION: Final = '[gateways.mobile.members]\nsouth = { uri = "sip:203.0.113.2" }\n\n'
 _SPELLED_OUT_SECTIONS: Final = """\
 [routing]
 script = "routing.py"
@@ -38,10 +39,11 @@ def read_code_blocks(language: str, page: str = "provider.md") -> list[str]:
 def tutorial_config(has_service: bool = True) -> str:
     """Return the `sipherd.toml` of the tutorial's first server, for a test's own `routing.py`.
 
-    It spells out what `[service]` switches on, so that tests can add to those sections. Without `has_service`, it
-    lacks that section, and so suits any policy and release 1.4.
+    It spells out what `[service]` switches on, so that tests can add to those sections, and it has the optional
+    set `mobile`. Without `has_service`, it lacks that section, and so suits any policy and release 1.4.
     """
     text = replace_patterns(read_code_blocks("toml")[0], (r"(?m)^(?=\[gateways\.carriers)", _SPELLED_OUT_SECTIONS))
+    text = replace_patterns(text, (r"(?m)^(?=\[gateways\.voicemail)", _MOBILE_SECTION))
     return text if has_service else replace_patterns(text, (r"(?m)^\[service\].*\n(.+\n)+\n", ""))
 
 

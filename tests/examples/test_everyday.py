@@ -108,7 +108,7 @@ VOICEMAIL_INVITE = f"192.0.2.20:5060 INVITE {BOB.partition('@')[0]}@192.0.2.20"
         ("off", VOICEMAIL_INVITE),
         ("busy", VOICEMAIL_INVITE),
         ("no answer", VOICEMAIL_INVITE),
-        ("forwarded", "203.0.113.2:5060 INVITE sip:+49171123456@203.0.113.2"),
+        ("forwarded", "203.0.113.1:5060 INVITE sip:+49171123456@203.0.113.1"),
         ("a carrier is down", "203.0.113.2:5060 INVITE sip:+4940123456@203.0.113.2"),
         ("BLF subscription", "192.0.2.1:5060 200 OK"),
         ("parking slot", "192.0.2.1:5060 200 OK"),
