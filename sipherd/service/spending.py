@@ -20,6 +20,7 @@ _CENTS_PER_MINUTE: Final[dict[sipherd.NumberClass, int]] = {
     "satellite": 800,
 }
 _MAX_CENTS_PER_MINUTE: Final = 100
+_NO_COUNTRY: Final = "001"  # the region of +800, which some carriers charge for
 
 
 class Spending(ServiceBase):
@@ -34,11 +35,11 @@ class Spending(ServiceBase):
         return max([self._cents_per_minute[name] for name in number.classes])
 
     def find_budget(self, payer: sipherd.User, number: sipherd.Number) -> sipherd.Budget | None:
-        """Return the caps of a call; None for a free number, which always passes."""
-        if number.is_free:
+        """Return the caps of a call; None for a free number of the caller's country, which always passes."""
+        if number.is_free and number.region != _NO_COUNTRY:
             return None
         settings: UserSettings = payer.settings
-        price, limit = self.find_price(number), settings.max_cents_per_minute
+        price, limit = 0 if number.is_free else self.find_price(number), settings.max_cents_per_minute
         if limit is None:  # the default must not bar an expensive class that the user is allowed
             limit = max(_MAX_CENTS_PER_MINUTE, price)
         tenant_cap = settings.tenant_daily_cents

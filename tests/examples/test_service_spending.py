@@ -233,6 +233,13 @@ def test_free_number_has_its_cost_in_the_cdr_but_not_in_the_cap(provider):
     assert provider.spent(aor(ALICE)) == 0
 
 
+def test_international_freephone_is_capped_only_if_it_has_a_price(provider):
+    provider.set(ALICE, daily_cents=0)
+    assert provider.dial("0080012345678").line.startswith("INVITE")
+    use_tariff(provider, Tariff(Fraction(30)))
+    assert provider.dial("0080012345678").line == "403 Spending cap reached"
+
+
 def test_full_table_stops_paid_calls_only(provider):
     with pytest.raises(TableError, match="is full"):
         all(provider.table.set(f"filler {number}", 1) for number in range(10**7))

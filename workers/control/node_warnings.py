@@ -145,7 +145,7 @@ def cdr_copy_warnings(context: ChildProcessContext) -> Iterator[str]:
 def spending_warnings(context: ChildProcessContext) -> Iterator[str]:
     """Yield a warning for each account that has a spending alert."""
     for alert in read_spending_alerts(context):
-        remedy = "if the customer has not made these calls, suspend the account and change its password"
+        remedy = "if the customer has not made these calls, suspend it, change its password and check its forwards"
         reset = f"sipherd ctl spending_reset {shlex.quote(alert.account)}"
         yield f"{alert.describe()}: {remedy}; `{reset}` ends this warning and renews the cap"
 
