@@ -15,12 +15,18 @@ from proxy.core.branch import (
     merge_challenge_headers,
     responder_nat_address,
 )
+from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, get_topology_hiding_hooks
 from proxy.core.next_hop.reconnecting_phones import follow_caller
-from proxy.core.signing.flow_token import build_edits_to_add_callee_flow_token, rewrite_contact_with_nat_address
+from proxy.core.signing.flow_token import (
+    CALLEE_FLOW_TOKEN_PARAM,
+    build_edits_to_add_callee_flow_token,
+    nat_address_from_flow_tokens,
+    rewrite_contact_with_nat_address,
+)
 from proxy.dialog.legs.route_set import has_contact_uri, remote_target
 from proxy.limits.counters import RESPONSES_FORWARDED, STATEFUL_RESPONSES_GENERATED, STATEFUL_RESPONSES_RELAYED
-from proxy.sip.header_ids import CONTACT
+from proxy.sip.header_ids import CONTACT, RECORD_ROUTE
 from proxy.sip.message import Message
 from proxy.sip.patching import build_forwarded_response, build_response
 from proxy.transaction.layer import Transaction
@@ -50,6 +56,13 @@ class ResponseContext(BranchEventHandler):
         nat_address = responder_nat_address(message, target, client_transaction.address)
         if not nat_address and self.is_in_dialog and self.dialog_observer is None:
             nat_address = address_after_nat_rebinding(message, target, client_transaction.address)
+        if nat_address and not target.methods and _is_from_proxy(message, self.forwarding):
+            # That address is the proxy's. In a spiral, our later pass has noted the callee's.
+            signer, tokens = self.worker.branch_and_route_signer, b"".join(message.values(RECORD_ROUTE)[:1])
+            branch.responder_address = nat_address_from_flow_tokens(
+                signer, tokens, CALLEE_FLOW_TOKEN_PARAM, message.call_id, remote_target(message) or target.uri
+            )
+            return
         branch.responder_address = nat_address
         if not nat_address or (target.received and has_contact_uri(message, target.uri)):
             return  # its Contact is reachable, or the caller already has the address
@@ -197,3 +210,14 @@ class ResponseContext(BranchEventHandler):
         if forwarding.topology_hiding_state is not None:
             datagram = get_topology_hiding_hooks(self.worker).hide_topology_in_generated_response(forwarding, datagram)
         return datagram
+
+
+def _is_from_proxy(response: Message, forwarding: ForwardingState | None) -> bool:
+    """Return True if a response has passed a proxy that is in the dialog's route set beyond this server."""
+    if forwarding is None:
+        return False
+    if forwarding.message.to_tag:
+        return len(forwarding.get_remaining_routes()) > 0
+    routes = response.values(RECORD_ROUTE) if forwarding.adds_record_route else []
+    added = len(routes) - len(forwarding.message.values(RECORD_ROUTE))
+    return added > 2 or (added == 2 and b";r2=on" not in routes[1])

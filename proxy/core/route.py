@@ -12,7 +12,7 @@ from proxy.core.local_names import ServerIdentity
 from proxy.core.rewritten_routes import is_position_of_own_route
 from proxy.core.signing.from_to_token import CALLER_CONTACT_TOKEN_PARAM
 from proxy.sip.header_ids import ROUTE
-from proxy.sip.headers import NameAddr, parse_routes
+from proxy.sip.headers import NameAddr, parse_name_addr, parse_routes
 from proxy.sip.uri import Uri, find_uri_param, parse_uri
 
 if not cython.compiled:
@@ -32,7 +32,7 @@ def remove_own_routes(forwarding_state: ForwardingState) -> bool:
     """
     values = forwarding_state.message.values(ROUTE)
     routes: list[NameAddr] = parse_routes(values)
-    is_signed = len(routes) > 0 and _undo_strict_routing(forwarding_state, routes)
+    is_signed = _undo_strict_routing(forwarding_state, routes)
     did: bytes | None = None
     while forwarding_state.own_route_count < len(routes):
         params, listener = _read_own_route(forwarding_state, routes, is_signed)
@@ -63,11 +63,28 @@ def _undo_strict_routing(forwarding_state: ForwardingState, routes: list[NameAdd
     if contains_text(forwarding_state.request_uri, b"@"):  # our entries have no user part
         return False
     identity, request_uri = forwarding_state.worker.server_identity, parse_uri(forwarding_state.request_uri)
-    if not _is_own_record_route(identity, request_uri) or _is_bridged_uri(identity, request_uri, routes):
+    if not _is_own_record_route(identity, request_uri):
+        return False
+    if not routes or (request_uri.param(b"r2") and b";r2=on;" in routes[-1].uri):
+        _replace_lost_target(forwarding_state, request_uri, routes)
+        return False
+    if _is_bridged_uri(identity, request_uri, routes):
         return False
     forwarding_state.request_uri = routes.pop().uri
     forwarding_state.drops_last_route_value = True
     return _has_valid_route_signature(forwarding_state, request_uri.params)
+
+
+def _replace_lost_target(forwarding_state: ForwardingState, own_entry: Uri, routes: list[NameAddr]) -> None:
+    """Move our entry from the Request-URI back to the end of `routes`, and take the target from To.
+
+    If a phone's Contact names its domain, that domain's proxy takes a request to it for the work of a strict router,
+    and replaces the Contact with the last Route entry. The dialog record or the flow token then finds the phone.
+    """
+    message = forwarding_state.message
+    if message.to_tag and own_entry.lr and _has_valid_route_signature(forwarding_state, own_entry.params):
+        routes.append(parse_name_addr(b"<" + forwarding_state.request_uri + b">"))
+        forwarding_state.replace_route(message.to_uri, [])
 
 
 def _read_own_route(

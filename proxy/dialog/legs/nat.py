@@ -86,7 +86,20 @@ def sender_nat_address(contact: bytes, request: Message, source: Address) -> byt
     port = request.sent_by_port() or SIP_PORT
     host = request.sent_by_host()
     is_via_wrong = host != source.host or (request.wants_rport() and port != source.port)
-    return _choose_nat_address(contact, host if is_via_wrong else b"", port, source)
+    address = _choose_nat_address(contact, host if is_via_wrong else b"", port, source)
+    return address if address or not _names_called_domain(contact, request, source) else source.hostport_with_uri_params
+
+
+def _names_called_domain(contact: bytes, request: Message, source: Address) -> bool:
+    """Return True if an initial request's Contact has the address of its Request-URI, and so leads back here."""
+    host = b"" if request.to_tag else request.uri.host
+    if not host or host == source.host or not contact.startswith(b"sip:") or not uri_has_host(contact, host):
+        return False
+    try:
+        uri = parse_uri(contact)
+    except BadMessage:
+        return False
+    return uri.host == host and (uri.port or SIP_PORT) == (request.uri.port or SIP_PORT)
 
 
 def is_private_address(host: bytes) -> bool:

@@ -22,6 +22,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
     FLAG_HAS_BRIDGE_STATE,
     FLAG_HAS_SESSION_TIMER,
+    FLAG_SPIRALLED,
     FLAG_TIMED_OUT_WHILE_NODE_ISOLATED,
     FLAG_USES_MEDIA_RELAY,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
@@ -241,6 +242,11 @@ class ForkTracker(ForkObserver):
         )
         if forwarding_state.is_sender_unverified:
             sender_contact = EMPTY_BYTES
+        if dialog.has_flag(FLAG_SPIRALLED):  # only the first pass sees the sender, and only the last one the responder
+            if forwarding_state.message.via_count > 1 and sender_contact == dialog.sender().contact:
+                sender_contact = EMPTY_BYTES
+            if b";did=" + dialog.did in b",".join(forwarding_state.get_remaining_routes()):
+                contact = EMPTY_BYTES
         refresh_targets(dialog, (sender_contact, sender_address), (contact, nat_address))
         if dialog.has_bridge_state():
             self.bridged_calls.on_target_refresh(dialog, sender_contact, sender_address)

@@ -101,8 +101,10 @@ def _is_sender_in_spiral(forwarding: ForwardingState, dialog: Dialog) -> bool:
         return False
     if forwarding.source.hostport_with_uri_params in forwarding.worker.server_identity.listener_by_socket:
         return True
-    contact = dialog.sender().contact
-    return bool(contact) and not dialog.from_caller and parse_uri(contact).host == forwarding.source.host
+    callee, host = dialog.sender(), forwarding.source.host
+    if dialog.from_caller or not callee.contact:
+        return False
+    return host in (parse_uri(callee.contact).host, host_of(callee.nat_address))
 
 
 def poses_as_gateway(forwarding: ForwardingState, dialog: Dialog | None) -> bool:
