@@ -69,7 +69,7 @@ cdef class ForwardingState:
     cdef public bytes extra_route_params, uri_from_3xx_or_refer
     cdef public bytes path_flow_tokens
     cdef public bint strips_path_from_response
-    cdef public object topology_hiding_state, leg_route, command, number_formats
+    cdef public object topology_hiding_state, leg_route, command, number_formats, upstream_registration
     cdef public bint is_uri_set_by_policy, follows_record, is_sender_unverified
     cdef public bint is_source_checked, is_source_trusted
     cdef public bytes our_name_in_responses

@@ -125,6 +125,7 @@ class ForwardingState:
         self.extra_route_params = b""
         self.uri_from_3xx_or_refer = b""  # the 3xx Contact or Refer-To that the policy is routing
         self.path_flow_tokens = b""  # flow tokens for a Path header to another registrar
+        self.upstream_registration: Any = None  # the `UpstreamRegistration` of a REGISTER with binding tokens
         self.strips_path_from_response = False  # remove Path from the response
         self.topology_hiding_state: TopologyHidingState | None = None
         self.is_uri_set_by_policy = False

@@ -15,6 +15,7 @@ from proxy.shm.gateway_table import (
     LAST_RESPONSE_AT_FIELD,
     NEXT_TRIAL_CALL_AT_FIELD,
     PAUSED_UNTIL_FIELD,
+    RECOVERED_AT_FIELD,
     RESPONDS_TO_OPTIONS_FIELD,
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
@@ -35,6 +36,7 @@ def record_gateway_success(table: GatewayTable, row: int, now_ms: int, wall_ms: 
     if is_ping:
         table.write_u32(row, RESPONDS_TO_OPTIONS_FIELD, 1)
     if table.read_u32(row, CONSECUTIVE_TIMEOUTS_FIELD):
+        table.write_u32(row, RECOVERED_AT_FIELD, wall_ms // 1_000)
         table.write_u32(row, CONSECUTIVE_TIMEOUTS_FIELD, 0)
     if table.read_u32(row, CONSECUTIVE_503S_FIELD):
         table.write_u32(row, CONSECUTIVE_503S_FIELD, 0)
@@ -86,6 +88,11 @@ def set_gateway_health(table: GatewayTable, row: int, is_down: bool, reason: byt
     table.set_down_reason(row, reason)
     table.write_u64(row, STATE_CHANGED_AT_FIELD, wall_ms // 1_000)
     return True
+
+
+def read_recovery_time(table: GatewayTable, row: int) -> int:
+    """Return the Unix time before which a gateway may have restarted, and lost its registrations; 0 if never."""
+    return max(table.read_u32(row, RECOVERED_AT_FIELD), table.read_u64(row, STATE_CHANGED_AT_FIELD))
 
 
 def suspend_gateway(table: GatewayTable, row: int, seconds: int, wall_ms: int) -> None:

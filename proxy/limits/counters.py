@@ -656,6 +656,10 @@ CDR_COPIES_DELETED_EARLY: Final = declare_counter("sipherd:cdr_copies_deleted_ea
 """Files of CDR copies that were deleted before `[dialog] cdr_copy_days`, because `cdr_copy_bytes` was reached."""
 CDR_SPACE_PROBLEMS: Final = declare_counter("sipherd:cdr_space_problems")
 """Disks or limits that will not hold the CDRs of the next 14 days; `sipherd cdr status` lists them."""
+REFRESH_PUSHES_SENT: Final = declare_counter("sipherd:refresh_pushes_sent")
+"""Push notifications that asked an app to refresh its registration. They also count in `pushes_sent`."""
+LOCAL_REFRESHES: Final = declare_counter("sipherd:local_refreshes")
+"""REGISTERs to which an edge proxy has responded itself, because they changed nothing."""
 
 COUNTER_NAMES: Final = tuple(_counter_names)
 COUNTER_COUNT: Final = len(COUNTER_NAMES)

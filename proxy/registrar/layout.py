@@ -66,6 +66,8 @@ PUSH_TOKEN_FIELD: Final = b"push"  # push token: provider, param and prid (push.
 REGISTERED_FROM_HOSTS_FIELD: Final = b"registered_from"
 OTHER_PORT_FIELD: Final = b"other_port"  # set if it leads to its sender's host, but to another UDP port
 UPSTREAM_REGISTRAR_FIELD: Final = b"registrar"  # at an edge proxy, the gateway that accepted it (registrars.py)
+UPSTREAM_GRANT_FIELD: Final = b"grant"  # at an edge proxy, what that gateway has granted (grants.py)
+SHARED_CONTACT_FIELD: Final = b"shared"  # at an edge proxy, the upstream Contact that it shares with other devices
 DIGEST_USERNAME_FIELD: Final = b"digest_user"  # at an edge proxy, the accepted name if it is not that of the AoR
 # when the device last changed its address, in Unix ms, and checksums of its former addresses (devices.py)
 MOVES_FIELD: Final = b"moves"

@@ -65,10 +65,11 @@ class PushRules(NamedTuple):
     providers: tuple[bytes, ...]
     max_expires: int
     wait_for_register_s: float = 20.0  # seconds that a call waits for the phone to register
+    min_expires: int = _MIN_PUSH_EXPIRES_S
 
     def granted_expires(self, seconds: int) -> int:
         """Return the expiry granted to a push registration that requests `seconds` > 0."""
-        return min(max(seconds, _MIN_PUSH_EXPIRES_S), self.max_expires)
+        return min(max(seconds, self.min_expires), self.max_expires)
 
 
 class ContactWithPushParams(NamedTuple):
@@ -100,8 +101,8 @@ class PushRecipient(NamedTuple):
     def push_parameters(self, event: str) -> dict[str, str]:
         """Return the RFC 8599 `pn-provider`, `pn-param` and `pn-prid`, keyed without `pn-`.
 
-        `event` matters only for Apple devices, which can have two tokens: "message" selects the
-        token for messages, and any other value the token for calls.
+        `event` matters only for Apple devices, which can have two tokens: "message" and "refresh" select
+        the token for messages, and any other value the token for calls.
         """
         parts = (unquote(part.decode("utf-8", "replace")) for part in self.token.split(b" "))
         provider, param, prid = parts
@@ -113,8 +114,8 @@ class PushRecipient(NamedTuple):
 def _select_apns_destination(provider: str, param: str, prid: str, event: str) -> tuple[str, str, str]:
     """Return the provider, topic and device token for an Apple push notification.
 
-    The `event` "message" needs a token of type `remote`, and any other event one of type `voip`. If
-    the phone has no token of that type, another of its tokens is used.
+    The events "message" and "refresh" need a token of type `remote`, and any other one of type `voip`.
+    If the phone has no token of that type, another of its tokens is used.
 
     `param` and `prid` are the Contact's `pn-param` and `pn-prid`. Linphone's formats are
     understood:
@@ -139,7 +140,7 @@ def _select_apns_destination(provider: str, param: str, prid: str, event: str) -
         kinds = ["voip"]
     unused = [item for item in dict.fromkeys((*kinds, "remote", "voip")) if item not in tokens]
     tokens.update(zip(unused, (token for token, _, kind in parts if not kind), strict=False))
-    kind = "remote" if event == "message" else "voip"
+    kind = "remote" if event in ("message", "refresh") else "voip"
     if kind not in tokens:
         kind = next(iter(tokens))
     return provider, f"{app}.voip" if kind == "voip" else app, tokens[kind]

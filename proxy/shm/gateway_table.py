@@ -50,6 +50,7 @@ CONSECUTIVE_RESPONSES_FIELD = 24  # consecutive responses since it went down
 RESPONDS_TO_OPTIONS_FIELD = 28  # 1: it has responded to an OPTIONS ping
 CALL_LIMIT_OVERRIDE_FIELD = 32  # call limit set by the operator, plus one; 0: as configured
 CONSECUTIVE_503S_FIELD = 72  # consecutive calls that it has rejected with 503, without Retry-After
+RECOVERED_AT_FIELD = 76  # wall-clock seconds at which it last responded after a failure, or was reported as restarted
 # 64-bit fields:
 PAUSED_UNTIL_FIELD = 40  # wall-clock ms; from Retry-After
 NEXT_TRIAL_CALL_AT_FIELD = 48  # wall-clock ms from which one call may test whether it is up again

@@ -123,9 +123,10 @@ class FakeWorker:
         dialogs: DialogSettings | None = None,
         cluster: SharedClusterState | None = None,
         gateway_sets: Mapping[str, GatewaySetSettings] | None = None,
+        location_capacity: int = 1000,
         **rules: Any,
     ) -> None:
-        self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), 1000))
+        self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), location_capacity))
         self.process_table = without_descriptor(ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS))
         self.counters = self.process_table.counters(3)
         self.rate_limit_table = without_descriptor(RateLimitTable.create(None, 64, RateLimitIntervals()))

@@ -8,7 +8,7 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote
 
 import httpx2
@@ -28,6 +28,8 @@ PUSH_SERVICE_URLS: Final = {
     "fcm": "https://fcm.googleapis.com",
 }
 _FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
+_MAX_FCM_TTL_S: Final = 28 * 86_400
+_URGENT_REFRESH_S: Final = 300  # before a binding expires
 _JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 _AUTH_TOKEN_RETRY_DELAY_S: Final = 2.0  # retry delay after failing to obtain an auth token
 # Apple accepts a token for 20 to 60 minutes, Google for an hour
@@ -125,7 +127,7 @@ class PushServiceClient:
             or (self.google_account and provider in FCM_PROVIDERS)
         )
 
-    async def send(self, push: dict[str, str]) -> int:
+    async def send(self, push: dict[str, Any]) -> int:
         """Send a push; return the HTTP status, 410 if the device token is unknown.
 
         Raises OSError if the service is unreachable.
@@ -137,7 +139,7 @@ class PushServiceClient:
         except httpx2.HTTPError as error:
             raise ConnectionError(type(error).__name__) from None
 
-    async def _send_apns(self, push: dict[str, str]) -> int:
+    async def _send_apns(self, push: dict[str, Any]) -> int:
         """Send a push through APNs and return the HTTP status.
 
         For a `cancel` event, nothing is sent and 200 is returned. The app stops ringing by itself
@@ -149,25 +151,15 @@ class PushServiceClient:
         team, topic = app[1] or self.apple_team_id, app[2]
         if not team or team != (self.apple_team_id or team):
             return _APNS_TEAM_ID_MISMATCH_STATUS
-        is_call, is_voip = push["event"] == "call", topic.endswith(".voip")
+        is_voip = topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
-        if is_voip and not is_call:
+        if is_voip and push["event"] != "call":
             return VOIP_TOKEN_NOT_ALLOWED_STATUS
         base_url = self.base_url_by_provider[push["provider"]]
         url = f"{base_url}/3/device/{quote(str(push['prid']), safe='')}"
-        headers = {
-            "apns-topic": topic,
-            "apns-push-type": "voip" if is_voip else "alert",
-            "apns-priority": "10",
-            "apns-expiration": "0",
-        }
-        caller = push.get("name") or push.get("caller") or "Anonymous"
-        text = {"loc-key": "IC_MSG" if is_call else "IM_MSG", "loc-args": [caller]}
-        body = {
-            "aps": {"call-id": push["call_id"], **text} if is_voip else {"alert": text, "sound": "default"},
-            **_call_details_for_push_payload(push),
-        }
+        headers, body = _build_apns_refresh(push) if push["event"] == "refresh" else _build_apns_alert(push, is_voip)
+        headers["apns-topic"] = topic
         if self.apple_team_id:
             return await _post_push(self.client, self.apns_auth_token, url, headers, body)
         # only Apple can tell whether this team matches the key
@@ -183,11 +175,11 @@ class PushServiceClient:
         claims = {"iss": team, "iat": now}
         return "bearer " + _sign_jwt(claims, self.apns_signing_key, "ES256", headers={"kid": self.apple_key_id})
 
-    async def _send_fcm(self, push: dict[str, str]) -> int:
+    async def _send_fcm(self, push: dict[str, Any]) -> int:
         """Send a push through FCM as a data message and return the HTTP status."""
         message = {
             "token": push["prid"],
-            "android": {"priority": "high", "ttl": "30s"},
+            "android": _select_fcm_delivery(push),
             "data": {"event": push["event"], **_call_details_for_push_payload(push)},
         }
         project = self.google_account["project_id"]
@@ -202,6 +194,34 @@ class PushServiceClient:
         response = await self.client.post(uri, data={"grant_type": _JWT_BEARER_GRANT_TYPE, "assertion": assertion})
         response.raise_for_status()
         return f"Bearer {response.json()['access_token']}"
+
+
+def _build_apns_alert(push: dict[str, Any], is_voip: bool) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the APNs headers and payload that announce a call or a message."""
+    headers = {"apns-push-type": "voip" if is_voip else "alert", "apns-priority": "10", "apns-expiration": "0"}
+    caller = push.get("name") or push.get("caller") or "Anonymous"
+    text = {"loc-key": "IC_MSG" if push["event"] == "call" else "IM_MSG", "loc-args": [caller]}
+    aps = {"call-id": push["call_id"], **text} if is_voip else {"alert": text, "sound": "default"}
+    return headers, {"aps": aps, **_call_details_for_push_payload(push)}
+
+
+def _build_apns_refresh(push: dict[str, Any]) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the APNs headers and payload of a background push, which Apple accepts only with priority 5."""
+    expiration = str(int(time.time()) + push["expires_in"])
+    headers = {"apns-push-type": "background", "apns-priority": "5", "apns-expiration": expiration}
+    return headers, {"aps": {"content-available": 1}}
+
+
+def _select_fcm_delivery(push: dict[str, Any]) -> dict[str, str]:
+    """Return the priority and the lifetime of an FCM message.
+
+    Android downgrades an app whose high-priority messages show nothing, which would delay its calls. So a refresh
+    has that priority only as the last resort.
+    """
+    if push["event"] != "refresh":
+        return {"priority": "high", "ttl": "30s"}
+    priority = "high" if push["expires_in"] <= _URGENT_REFRESH_S else "normal"
+    return {"priority": priority, "ttl": f"{min(push['expires_in'], _MAX_FCM_TTL_S)}s"}
 
 
 def _call_details_for_push_payload(push: dict[str, str]) -> dict[str, str]:

@@ -79,6 +79,7 @@ from workers.udp.nat_pinger import NatPinger
 from workers.udp.overload import LostRequestWatch, OverloadLogger, random_salt_for_load_shedding
 from workers.udp.policy_tasks import TaskLinks
 from workers.udp.readiness_gate import create_readiness_gate
+from workers.udp.refresh_pusher import RefreshPusher
 from workers.udp.request_recovery import RequestRecoveryAfterCrash
 from workers.udp.resolver import DnsResolver, SocketStateCallback
 from workers.udp.revision import PreparedWorkerConfig
@@ -250,6 +251,9 @@ class UdpWorker:
         stored_requests = self.process_context.tables.requests_awaiting_phones
         install_fixed_features(self.worker_context, self.process_context.config, stored_requests, os.getpid())
         self.stored_requests = self.worker_context.features[RequestStore]
+        if self.process_context.config.push.supported_providers:
+            pusher = RefreshPusher(self.process_context, self.worker_context, self.loop)
+            self.loop.once_per_second_tasks.append(pusher.tick)
         streams = self.process_context.stream_tables
         if streams is not None:
             self.worker_context.open_connection_tables = streams.flow_tables

@@ -61,6 +61,7 @@ from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_
 from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, find_routes
 from proxy.features.gateways.failover import relay_to as relay_to_gateways
 from proxy.features.media.quality_reports import accept_quality_report
+from proxy.features.path.edge_proxy import take_route_to_shared_contact
 from proxy.features.pbx_accounts.number_lookup import lookup_number
 from proxy.features.pickup.call_pickup import pick_up
 from proxy.features.recording.operations import RecordingOptions, find_default_max_gap, record_to
@@ -471,6 +472,8 @@ class Request(RequestEditor):
         """
         request = self._request
         core_targets = None if targets is None else _unwrap_targets(targets)
+        if targets is None and not request.in_dialog and take_route_to_shared_contact(request.forwarding):
+            core_targets = request.lookup()
         if authenticate and not may_relay(request, core_targets, None):
             return _make_denied_result(request)
         if next_hop is not None or socket is not None:

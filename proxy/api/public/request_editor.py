@@ -33,6 +33,7 @@ from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_valid_call_id_prefix
 from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small
+from proxy.limits.bounds import MAX_EXPIRES_SECONDS
 from proxy.sip.grammar import as_bytes, ensure_str
 from proxy.sip.header_ids import FROM, ROUTE, TO
 from proxy.sip.headers import parse_name_addr, rewrite_name_addr
@@ -290,19 +291,32 @@ class RequestEditor(RequestFields):
         if request.server_transaction is not None:
             request.server_transaction.set_destination_address(request.source)
 
-    def add_path(self) -> None:
+    def add_path(self, *, expires: int | None = None, contact: Literal["device", "user"] | None = None) -> None:
         """Add Path to a REGISTER for another registrar, which then calls via this server.
 
+        The options make this server a mid-registrar; see docs/edge-proxy.md. They have no effect if the policy has
+        changed the Contact.
+
+        Args:
+            expires: Ask the registrar for at least this many seconds, while the phone keeps its own expiry. `relay_to`
+                then responds to unchanged refreshes itself, in the first half of that time and during an outage.
+            contact: Register this server's address, for a registrar that ignores Path: once for each "device", or
+                once for each "user". A request to a user's Contact is forked to all of that user's devices.
+
         Raises:
-            ValueError: The request is not a REGISTER.
+            ValueError: The request is not a REGISTER, or an option is invalid.
 
         Example:
-            request.add_path()
+            request.add_path(expires=600)
             await request.relay_to("pbx")
         """
         if self._request.method != "REGISTER":
             raise ValueError("Path can be added only to a REGISTER")
-        add_path(self._request.forwarding)
+        if expires is not None and not (isinstance(expires, int) and 0 < expires <= MAX_EXPIRES_SECONDS):
+            raise ValueError(f"expires must be 1 to {MAX_EXPIRES_SECONDS} seconds, not {expires!r}")
+        if contact not in (None, "device", "user"):
+            raise ValueError(f'contact must be "device" or "user", not {contact!r}')
+        add_path(self._request.forwarding, expires or 0, contact or "")
 
     def hide_topology(
         self, *, call_id: str | bool = False, keep_user: bool = False, dialog_id_in_user: bool = False

@@ -28,7 +28,7 @@ from proxy.features.gateways.backend_auth import on_backend_failure
 from proxy.features.gateways.channels import acquire_channel, is_channel_free, is_node_quota_exhausted, release_channel
 from proxy.features.gateways.deck_rate import find_deck_rate, order_by_cost
 from proxy.features.gateways.gateway_sets import Gateways, find_routes, find_source_gateway
-from proxy.features.gateways.registrars import find_registrar, store_registrar
+from proxy.features.gateways.registrars import find_registrar, respond_to_refresh, store_registrar
 from proxy.features.gateways.related_calls import find_gateway_of_related_call
 from proxy.features.gateways.results import record_gateway_result
 from proxy.features.gateways.trunk_auth import TrunkAuthentication, can_retry_with_credentials, on_credentials_rejected
@@ -61,6 +61,7 @@ STATUS_NO_SUCH_DIALOG = 481
 # so the caller still retransmits its INVITE if this worker crashes meanwhile.
 CHANNEL_QUOTA_WAIT_S = 0.1
 _MIN_WAIT_AFTER_TAKEOVER_S = 2.0  # the 180 may have gone to the failed node, and the gateway has yet to repeat it
+_OUTAGE_STATUSES = (408, 503, 504)
 _CALLEE_REJECTIONS = (486, 600, 603)  # any other gateway would get the same response
 
 
@@ -164,11 +165,14 @@ class GatewayFailover:
             self.result = yield from awaitable.__await__()
         else:
             self._select_gateway_set()
-            pending = self.try_next_gateway()
+            is_register = self.request.forwarding.upstream_registration is not None
+            pending = None if is_register and self._respond_to_refresh(False) else self.try_next_gateway()
             while pending is not None:
                 if not cython.cast(AsyncOperation, pending).is_done:
                     yield pending
                 pending = self.on_attempt_or_quota_wait_finished()
+            if is_register and (self.result.response is None or self.result.response.status in _OUTAGE_STATUSES):
+                self._respond_to_refresh(True)
         if self.result_converter is None:
             return self.result
         return self.result_converter(self.request, self.result)
@@ -241,6 +245,15 @@ class GatewayFailover:
         self.selector = self.gateways.create_gateway_selector(
             self.members, self.request.worker, self.hash_key, self.load_balancer_resource
         )
+
+    def _respond_to_refresh(self, has_failed: bool) -> bool:
+        """Respond to a REGISTER in the name of its PBX if that is allowed, and return True if so."""
+        if self.request.final_status or self.request.dropped:
+            return False
+        gateway = respond_to_refresh(self.request, self.members, self.hash_key, has_failed)
+        if gateway is not None:
+            self.result.status, self.result.response, self.result.gateway = 200, None, gateway
+        return gateway is not None
 
     # -- choosing a gateway -----------------------------------------------------------------------
 

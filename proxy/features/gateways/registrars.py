@@ -2,6 +2,8 @@
 
 The hash of the user usually selects that PBX too. The two differ from the moment that a PBX is disabled, added or
 returns until the user's next REGISTER.
+
+The state of that PBX also decides whether the edge responds to a refresh itself (path/local_refresh.py).
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ from proxy.errors import BadMessage, CorruptRecord, ShmError
 from proxy.features.gateways.affinity import sender_username
 from proxy.features.gateways.backend_auth import find_digest_username
 from proxy.features.gateways.gateway_sets import Gateways, find_source_gateway
+from proxy.features.path.local_refresh import find_unchanged_refresh
 from proxy.gateways.gateway import Gateway, GatewaySet
-from proxy.registrar.binding import decode_bindings
+from proxy.gateways.health import read_recovery_time
+from proxy.registrar.binding import Binding, decode_bindings
 from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import DIGEST_USERNAME_FIELD, UPSTREAM_REGISTRAR_FIELD
 from proxy.sip.header_ids import REPLACES
@@ -51,6 +55,26 @@ def store_registrar(request: ProxyRequest, gateway: Gateway, hash_key: bytes) ->
         commit_bindings(registrar.location_table, aor, cas_token, bindings)
 
 
+def respond_to_refresh(
+    request: ProxyRequest, members: GatewaySet, hash_key: bytes | None, has_failed: bool
+) -> Gateway | None:
+    """Respond to a REGISTER that the PBX need not or cannot get, and return that PBX; None if there was no response.
+
+    `has_failed` means that the request was forwarded in vain.
+    """
+    refresh = find_unchanged_refresh(request)
+    registration = None if refresh is None else _read_registration(refresh.binding, members)
+    if refresh is None or registration is None:
+        return None
+    worker, gateway, gateways = request.worker, registration.gateway, request.worker.features[Gateways]
+    selected = gateways.create_gateway_selector(members, worker, hash_key, "").next_gateway(worker.wall_ms)
+    table = gateways.state_table
+    if has_failed or selected is None or not table.is_gateway_available(selected.state_table_row, worker.wall_ms):
+        return gateway if refresh.respond_during_outage() else None
+    recovered_at = read_recovery_time(table, gateway.state_table_row)
+    return gateway if selected is gateway and refresh.respond_within_grant(recovered_at) else None
+
+
 def find_registrar(request: ProxyRequest, members: GatewaySet, policy_key: bytes) -> Gateway | None:
     """Return the PBX at which the sender or the callee of a request is registered, or None.
 
@@ -82,9 +106,15 @@ def _find_registration(
     if not bindings:
         return None
     latest = max(bindings, key=lambda each: (each.modified_at, each.replication_version))
-    name, _, key = latest.optional_fields.get(UPSTREAM_REGISTRAR_FIELD, b"").partition(b"\n")
+    registration = _read_registration(latest, members)
+    return registration if registration is not None and policy_key in (b"", registration.hash_key) else None
+
+
+def _read_registration(binding: Binding, members: GatewaySet) -> _Registration | None:
+    """Return where a binding is registered, if that is one of `members`."""
+    name, _, key = binding.optional_fields.get(UPSTREAM_REGISTRAR_FIELD, b"").partition(b"\n")
     gateway = next((each for each in members.members if each.name_bytes == name), None)
-    return _Registration(gateway, key) if gateway is not None and policy_key in (b"", key) else None
+    return None if gateway is None else _Registration(gateway, key)
 
 
 def _is_about_to_move(request: ProxyRequest, registration: _Registration, members: GatewaySet) -> bool:

@@ -34,8 +34,11 @@ from proxy.core.signing.binding_token import BINDING_TOKEN_PARAM, read_binding_t
 from proxy.core.signing.flow_token import build_flow_token, nat_address_from_flow_tokens
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
+from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
 from proxy.features.path.granted_bindings import copy_register_with_granted_expiry, copy_registrar_without_limits
-from proxy.features.path.upstream_contacts import RegisterFork, add_binding_tokens, find_binding
+from proxy.features.path.local_refresh import store_grants
+from proxy.features.path.register_fork import RegisterFork
+from proxy.features.path.upstream_contacts import add_binding_tokens, find_bindings, is_shared_contact
 from proxy.registrar.layout import TARGET_FROM_REGISTRATION_FLAG
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS_MASK
@@ -57,10 +60,11 @@ _HOSTPORT_TRANSPORT_PATTERN: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"
 _TRANSPORT_PARAM_PATTERN: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
-def add_path(forwarding_state: ForwardingState) -> None:
+def add_path(forwarding_state: ForwardingState, expires: int, contact_mode: str) -> None:
     """Add a Path header with flow tokens to a REGISTER.
 
-    The registrar then sends requests for the phone through this server.
+    The registrar then sends requests for the phone through this server. `expires` and `contact_mode` are the
+    options of `Request.add_path`, or 0 and "".
 
     Registrars reject Path without `Supported: path`, so that header is added if the phone did not
     send it. Such a phone may reject a response that contains Path.
@@ -72,9 +76,12 @@ def add_path(forwarding_state: ForwardingState) -> None:
         forwarding_state.worker.branch_and_route_signer,
         forwarding_state.source.hostport_with_uri_params,
     )
+    add_binding_tokens(forwarding_state, expires, contact_mode)
+    upstream = forwarding_state.upstream_registration
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
-        if contact.uri:
+        # Only the binding has the phone's URI if the registrar gets ours.
+        if contact.uri and (upstream is None or not upstream.contact_mode):
             params.append(
                 build_flow_token(
                     signer, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, contact.uri, nat_address
@@ -86,7 +93,6 @@ def add_path(forwarding_state: ForwardingState) -> None:
     if message.via_count == 1:  # only the first hop has a flow to the phone (RFC 5626 §5.1)
         params.append(b";ob")
     forwarding_state.path_flow_tokens = b"".join(dict.fromkeys(params))
-    add_binding_tokens(forwarding_state)
     if b"path" not in [option.lower() for option in message.values(SUPPORTED)]:
         forwarding_state.strips_path_from_response = True
         forwarding_state.header_changes().add(b"Supported", b"path")
@@ -113,25 +119,23 @@ class EdgeProxy(Feature):
         token = read_binding_token(worker.branch_and_route_signer, uri) if BINDING_TOKEN_PARAM in uri else None
         if token is None:
             return _target_from_path(forwarding_state, uri, b"") if has_path else None
-        target = find_binding(worker, token, forwarding_state.message.method)
+        target = next(iter(find_bindings(worker, token, forwarding_state.message.method)), None)
         if has_path and (target is None or target.push_notification_data is None):
             return _target_from_path(forwarding_state, remove_binding_token(uri), token.aor)
         if target is None:
             raise RequestRejected("Temporarily Unavailable", 480)
-        if forwarding_state.get_remaining_routes():  # the binding has its own copy of them
-            forwarding_state.own_route_count += len(forwarding_state.get_remaining_routes())
-            forwarding_state.replace_route(uri, [])
-        return target
+        _remove_remaining_routes(forwarding_state)
+        router = worker.features.get(RegistrarNodeRouter)
+        return target if router is None else router.route_binding(worker, forwarding_state.message, uri, target)
 
     def select_contacts(self, request: Any, called_uri: bytes, contacts: list[Target]) -> list[Target]:
-        """Return only the binding that a URI's token names, because a PBX forks to each of a user's phones itself."""
+        """Return only the bindings that a URI's token names, because a PBX forks to each of its contacts itself."""
         if BINDING_TOKEN_PARAM not in called_uri:
             return contacts
         token = read_binding_token(request.worker.branch_and_route_signer, called_uri)
         if token is None:
             return contacts
-        target = find_binding(request.worker, token, request.method)
-        return [] if target is None else [target]
+        return find_bindings(request.worker, token, request.method)
 
     def create_fork(self, forwarding_state: ForwardingState) -> Fork | None:
         """Return a `RegisterFork` for a REGISTER with our Path, and None for any other request."""
@@ -153,6 +157,30 @@ class EdgeProxy(Feature):
             self._registrar[1].save(
                 granted, forwarding_state.source, local_address.hostport_with_uri_params, worker.wall_ms
             )
+            if forwarding_state.upstream_registration is not None and forwarding_state.upstream_registration.contacts:
+                store_grants(forwarding_state, response)
+
+
+def take_route_to_shared_contact(forwarding_state: ForwardingState) -> bool:
+    """Return True for an initial request to a Contact that stands for all of a user's devices, and drop its Route.
+
+    That Route is only the Path of the device that has registered last.
+    """
+    uri = forwarding_state.request_uri
+    if BINDING_TOKEN_PARAM not in uri or forwarding_state.message.to_tag:
+        return False
+    token = read_binding_token(forwarding_state.worker.branch_and_route_signer, uri)
+    if token is None or not is_shared_contact(token):
+        return False
+    _remove_remaining_routes(forwarding_state)
+    return True
+
+
+def _remove_remaining_routes(forwarding_state: ForwardingState) -> None:
+    """Remove the rest of the Path from a request to a binding, which has its own copy."""
+    if forwarding_state.get_remaining_routes():
+        forwarding_state.own_route_count += len(forwarding_state.get_remaining_routes())
+        forwarding_state.replace_route(forwarding_state.request_uri, [])
 
 
 def _target_from_path(forwarding_state: ForwardingState, request_uri: bytes, aor: bytes) -> Target | None:

@@ -51,7 +51,7 @@ def copy_registrar_without_limits(local_registrar: Registrar) -> Registrar:
         replicated=rules.replicated,
         node=rules.node,
         tag=rules.tag,
-        push=rules.push and rules.push._replace(max_expires=MAX_EXPIRES_SECONDS),
+        push=rules.push and rules.push._replace(min_expires=0, max_expires=MAX_EXPIRES_SECONDS),
     )
     return Registrar(
         local_registrar.location_table,
@@ -70,7 +70,7 @@ def copy_register_with_granted_expiry(request: Message, response: Message, push:
     lines = [b"REGISTER %b SIP/2.0" % request.to_uri]
     for name, header in _REGISTER_HEADERS_NEEDED_FOR_BINDING:
         lines += [b"%b: %b" % (name, value) for value in request.headers(header)]
-    requested = _expires_header(request)
+    requested = read_expires_header(request)
     if requested >= 0:
         lines.append(b"Expires: %d" % requested)
     for contact in parse_contacts(request.headers(CONTACT)):
@@ -106,14 +106,14 @@ def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
             (parse_uri(item.uri), item) for item in parse_contacts(response.headers(CONTACT)) if not item.is_wildcard
         ]
     except BadMessage:
-        return _expires_header(response)
+        return read_expires_header(response)
     matches = [item for contact_uri, item in contacts if uri_equal(contact_uri, uri)]
     matches = matches or [item for contact_uri, item in contacts if contact_uri.user == uri.user]
     seconds = max((item.expires for item in matches), default=-1)
-    return seconds if seconds >= 0 else _expires_header(response)
+    return seconds if seconds >= 0 else read_expires_header(response)
 
 
-def _expires_header(message: Message) -> int:
+def read_expires_header(message: Message) -> int:
     """Return the seconds in a message's Expires header; -1 if it has none."""
     value = message.header(EXPIRES)
     return -1 if value is None else parse_expires(value)

@@ -12,6 +12,7 @@ Meanwhile the request is stored (`RequestStore`), so that it survives a worker c
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 
@@ -23,7 +24,7 @@ from proxy.core.next_hop.flows import is_reachable
 from proxy.core.privacy import asks_for_identity_privacy, is_anonymous_uri
 from proxy.errors import ShmError
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
-from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookupClient, HttpResult
+from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER, HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.stored_requests.request_store import RequestStore, make_stored_request_key
 from proxy.limits import counters as counter_ids
 from proxy.registrar.edit import LocationEditor
@@ -172,11 +173,7 @@ class PushNotifier(Feature):
             return
         call_id = waiting_branch.request.call_id.decode("utf-8", "replace")
         push = {"event": event, **waiting_branch.push_contact.push_parameters(event), "call_id": call_id}
-        body = orjson.dumps(push | waiting_branch.caller_id_for_push)
-        worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_SENT, 1)
-        lookup = worker.features[HttpLookupClient].start_lookup(
-            PUSH_NOTIFICATION_URL_MARKER, body, "application/json", _PUSH_SERVICE_TIMEOUT_S, worker.now
-        )
+        lookup = start_push(worker, push | waiting_branch.caller_id_for_push)
         if lookup.is_done:
             self.on_push_response(waiting_branch, lookup.outcome())
         else:
@@ -316,6 +313,14 @@ class PushNotifier(Feature):
         if waiting_branch.stored_request_key:
             self.request_store.remove(waiting_branch.stored_request_key)
         return False
+
+
+def start_push(worker: WorkerContext, push: Mapping[str, object]) -> HttpLookup:
+    """Hand a push notification to the `lookups` process, and return the operation that ends with the response."""
+    worker.counters.add(counter_ids.PUSH_NOTIFICATIONS_SENT, 1)
+    return worker.features[HttpLookupClient].start_lookup(
+        PUSH_NOTIFICATION_URL_MARKER, orjson.dumps(push), "application/json", _PUSH_SERVICE_TIMEOUT_S, worker.now
+    )
 
 
 def caller_id_for_push_notification(forwarding_state: ForwardingState) -> dict[str, str]:

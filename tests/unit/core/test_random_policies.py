@@ -214,6 +214,7 @@ ACK_STEPS = (
     # These may raise ValueError, as for a BYE.
     *("join_profile('calls', 'x')", "create_dialog()", "park('1')", "await transfer()"),
     *("change_from(user='x')", "add_path()", "redirect_on_hang_up('sip:carol@example.com')"),
+    "add_path(expires=600, contact='user')",
 )
 ACK_POLICY = """
 @sipherd.on_every_request(acks=True, default_checks=False)

@@ -31,6 +31,7 @@ from proxy.shm.gateway_table import (
     OVER_CPS_LIMIT_COUNTER,
     PAUSED_UNTIL_FIELD,
     POST_DIAL_DELAY_MS_COUNTER,
+    RECOVERED_AT_FIELD,
     REGISTERED_AT_FIELD,
     REGISTERED_UNTIL_FIELD,
     REGISTRATION_STATE_FIELD,
@@ -158,6 +159,16 @@ class GatewayCommands(GatewayTableCommands):
             for entry in unique_gateway_entries(self._gateway_sets())
         ]
         return {"Gateways": gateways}
+
+    @command(changes=True, scope=Scope.EVERY_NODE, parameters={"name": "The gateway's name."})
+    def gateway_restarted(self, name: str) -> str:
+        """Report that a PBX has lost its registrations, so that an edge proxy forwards each phone's next refresh."""
+        entry = self.find_gateway(name)
+        if entry is None:
+            raise CommandError(NOT_FOUND, "No such gateway")
+        # A registration of this very second may be older than the restart.
+        self._state_table.write_u32(self._state_row(entry), RECOVERED_AT_FIELD, wall_ms() // 1_000 + 1)
+        return "OK"
 
     # -- dispatcher ---------------------------------------------------------------------------
 

@@ -377,6 +377,22 @@ def test_fcm_push_for_call(play, keys):
     play(ask)
 
 
+def test_refresh_is_silent_and_urgent_only_as_the_last_resort(play):
+    async def ask(services, fake):
+        refresh = {"event": "refresh", "expires_in": 1_800}
+        assert await services.send({**APPLE, **refresh}) == 405, "never a VoIP push"
+        assert await services.send({**APPLE, **refresh, "param": "TEAM123456.org.example.phone"}) == 200
+        ((head, body),) = fake.requests
+        assert (head["apns-push-type"], head["apns-priority"]) == ("background", "5")
+        assert json.loads(body) == {"aps": {"content-available": 1}}
+        fake.responses["/t"] = (200, b'{"access_token":"abc","expires_in":3599}')
+        for seconds, priority, ttl in ((1_800, "normal", 1_800), (140, "high", 140), (9_000_000, "normal", 2_419_200)):
+            assert await services.send({**GOOGLE, **refresh, "expires_in": seconds}) == 200
+            assert json.loads(fake.requests[-1][1])["message"]["android"] == {"priority": priority, "ttl": f"{ttl}s"}
+
+    play(ask)
+
+
 def test_unreachable_service_raises_os_error(play):
     async def ask(services, fake):
         closed_server = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
