@@ -178,18 +178,35 @@ def _convert_topology_hiding_match(scope: TranslationScope, call: FunctionCall) 
 
 
 def _convert_add_path(scope: TranslationScope, call: FunctionCall) -> PythonExpression:
-    """Translate `add_path()` or `mid_registrar_save()` into code that adds a Path header.
-    `mid_registrar_save()` is supported only in the mode that forwards every REGISTER.
-    """
-    if call.name == "mid_registrar_save":
-        if scope.routing_phase == ROUTING_PHASE_REPLY or scope.is_modparam_enabled("mid_registrar.mode"):
-            return reject_script_function_call(scope, call, "this mid-registrar feature is not supported")
-        if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
-            scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
+    """Translate `add_path()` or `mid_registrar_save()` into code that adds a Path header."""
+    options = _translate_mid_registrar_mode(scope, call) if call.name == "mid_registrar_save" else ""
+    if options is None:
+        return reject_script_function_call(scope, call, "this mid-registrar feature is not supported")
     scope.skip_statement("only a REGISTER needs a Path")
-    scope.emit_conditional_line(build_method_test(scope, {"REGISTER"}), "request.add_path()")
+    scope.emit_conditional_line(build_method_test(scope, {"REGISTER"}), f"request.add_path({options})")
     scope.update_data_flow_facts(removed=[DataFlowFact.PATH_HEADER_NOT_ADDED])
     return TRUE_LITERAL
+
+
+def _translate_mid_registrar_mode(scope: TranslationScope, call: FunctionCall) -> str | None:
+    """Return the arguments of `add_path()` for `mid_registrar_save(table, flags, aor, outgoing_expires)`, or None.
+
+    Mode 0 forwards every REGISTER, mode 1 throttles each contact, and mode 2 registers one contact per user.
+    """
+    mode = scope.modparam("mid_registrar.mode") or "0"
+    expires = argument_text(scope, call, 3) or scope.modparam("mid_registrar.outgoing_expires") or "600"
+    is_supported = mode == "0" or (mode in ("1", "2") and expires.isdecimal() and int(expires) > 0)
+    if scope.routing_phase == ROUTING_PHASE_REPLY or not is_supported:
+        return None
+    options = []
+    if mode != "0":
+        options.append(f"expires={int(expires)}")
+        scope.add_report_note("only relay_to() responds to refreshes itself: make the registrar a gateway set")
+    if mode == "2":
+        options.append('contact="user"')
+    elif scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
+        options.append('contact="device"')
+    return ", ".join(options)
 
 
 def _convert_route_parameter(scope: TranslationScope, call: FunctionCall) -> PythonExpression:

@@ -119,9 +119,9 @@ request.hide_topology() | hide_topology
     topology_hiding ([UCD]+)
 request.add_path() | add_path
     add_path add_path_received (*)
-    mid_registrar_save (*)
+    mid_registrar_save (*, (), (), *)
 this mid-registrar feature is not supported | missing calls
-    mid_registrar_lookup contact_param_encode contact_param_decode contact_param_decode_ruri
+    contact_param_encode contact_param_decode contact_param_decode_ruri
     contact_param_rm pcscf_save
 edit the message in Python: request.headers, request.sdp.text | missing calls
     add_body search_append search_append_body

@@ -52,6 +52,7 @@ request.save() | save
     save (*, (0x)?0*[0-7]|([mfr ,]|(memory|force|no)-\w+|p\d|path-[ols]\w+|(c|max-c\w+=)\d+)+) $rc
 request.lookup() | lookup
     lookup (*, (?-i:[mb]+)|(method-filtering|no-branches|,| )+|.*[$:].*, *)
+    mid_registrar_lookup (*)
 request.lookup(uri) | registered
     registered is_registered (*, *)
     reg_fetch_contacts (*, *, *)

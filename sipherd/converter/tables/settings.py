@@ -194,7 +194,7 @@ routing.py | policy
     auth.use_domain registrar.method_filtering registrar.case_sensitive alias_db.use_domain
     cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
     dialog.ka_timer dialog.ka_interval=0 pike.sampling_time_unit pike.reqs_density_per_unit
-    auth_db.password_column_2
+    auth_db.password_column_2 mid_registrar.outgoing_expires
 sipherd does the same | nothing
     dns_use_search_list=1 check_via=0 enable_sctp=0 disable_sctp=1 sip_warning=0 server_signature=0
     usrloc.cluster_mode=none tcp_accept_no_cl=0 dns=0 rev_dns=0 auto_bind_ipv6=0

@@ -162,19 +162,26 @@ def test_unparsable_block_raises_at_run_time(tmp_path):
 # -- conditions and values ------------------------------------------------------------------------
 
 
+NEEDS_GATEWAY_SET = "only relay_to() responds to refreshes itself: make the registrar a gateway set"
+
+
 @pytest.mark.parametrize(
     ("mode", "insertion", "ours", "decisions"),
     [
         (0, 1, "request.add_path()", []),
-        (0, 0, "request.add_path()", ["the upstream registrar must support Path (RFC 3327)"]),
-        (2, 1, "raise", ['mid_registrar_save("location"): this mid-registrar feature is not supported']),
+        (0, 0, 'request.add_path(contact="device")', []),
+        (1, 1, "request.add_path(expires=900)", [NEEDS_GATEWAY_SET]),
+        (1, 0, 'request.add_path(expires=900, contact="device")', [NEEDS_GATEWAY_SET]),
+        (2, 1, 'request.add_path(expires=900, contact="user")', [NEEDS_GATEWAY_SET]),
+        (3, 1, "raise", ['mid_registrar_save("location"): this mid-registrar feature is not supported']),
     ],
 )
-def test_mid_registrar_in_mirror_mode(tmp_path, mode, insertion, ours, decisions):
+def test_mid_registrar_modes_become_options_of_add_path(tmp_path, mode, insertion, ours, decisions):
     made = convert_text(
         tmp_path,
         f'modparam("mid_registrar", "mode", {mode})\n'
         f'modparam("mid_registrar", "insertion_mode", {insertion})\n'
+        'modparam("mid_registrar", "outgoing_expires", 900)\n'
         'route {\n\tif (!is_method("REGISTER")) exit;\n'
         '\tmid_registrar_save("location");\n\tt_relay();\n}\n',
     )
