@@ -8,7 +8,8 @@ from typing import Any
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
-from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
+from proxy.core.loop_detection import original_via_branch_of_spiral
+from proxy.dialog.encoding.layout import FLAG_SPIRALLED, FLAG_USES_MEDIA_RELAY
 from proxy.errors import RequestRejected
 from proxy.features.media.anchored_fork import create_sdp_rewriting_fork
 from proxy.features.media.anchoring import MediaAnchor
@@ -35,6 +36,12 @@ class MediaHooks(Feature):
         if dialog is None:
             return None
         message = forwarding_state.message
+        if (
+            message.via_count > 1
+            and dialog.has_flag(FLAG_SPIRALLED)
+            and original_via_branch_of_spiral(forwarding_state)
+        ):
+            return None  # the first pass has rewritten it, and the relay would now send the audio to itself
         if dialog.has_leg() and _may_offer(message) and is_reinviting(dialog):
             raise RequestRejected("Request Pending", 491)
         if not forwarding_state.is_invite and message.method == "UPDATE" and dialog.bridge is not None:

@@ -1,9 +1,11 @@
 """Calls that return to an edge proxy through a registrar that record-routes."""
 
 import re
+from unittest.mock import Mock
 
 import pytest
 
+from sipherd.testing import configured
 from sipherd.testing.fake_worker import address
 from tests.examples.asterisk.set_ups import PBX1, SERVER, UNTRACKED, Leg, host_of, make_kit, phone_of, send
 
@@ -31,6 +33,23 @@ def respond_through_proxy(kit, request, contact):
     """Respond with 200 to a request that `proxy_back` has returned, and return what its sender gets."""
     response = kit.answer(request, 200, headers={"Contact": f"<{contact}>"})[-1]
     return kit.receive(re.sub(rb"Via: [^\n]*z9hG4bKpbx.*\n", b"", response.data), source=PBX1)[-1]
+
+
+def test_offer_of_a_reinvite_passes_the_media_relay_once(tmp_path, monkeypatch):
+    kit = make_kit(tmp_path, "edge", "request.anchor_media()")
+    request = send(kit, "102", "REGISTER", "")
+    kit.answer(request, 200)
+    contact, route = re.search("<(.*?)>", request.header("Contact"))[1], f"Route: {request.header('Path')}\r\n"
+    invite = proxy_back(kit, send(kit, "101", "INVITE", "102"), contact, f"Record-Route: {PBX_ROUTE}\r\n{route}")
+    caller = Leg(kit, respond_through_proxy(kit, invite, "sip:102@10.0.0.7:5062"))
+    proxy_back(kit, caller.send("ACK"))
+    relay = Mock(wraps=configured.respond_as_media_relay)
+    monkeypatch.setattr(configured, "respond_as_media_relay", relay)
+    for phone in (caller, Leg(kit, invite)):
+        relay.reset_mock()
+        reinvite = proxy_back(kit, phone.send("INVITE", direction="sendonly"))
+        assert relay.call_count == 1
+        respond_through_proxy(kit, reinvite, "sip:101@10.0.0.7:5062")
 
 
 @pytest.mark.parametrize("changes", [[], UNTRACKED], ids=["tracked", "untracked"])
