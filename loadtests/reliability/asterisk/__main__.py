@@ -25,12 +25,13 @@ from loadtests.nodes.servers import ServerFailed
 from loadtests.reliability.asterisk.configuration import (
     HEADING_BY_ROLE,
     HIDING_MODES,
+    MID_REGISTRAR_VARIANTS,
     PORT_BY_TRANSPORT,
     VARIANTS,
     SetUp,
 )
 from loadtests.reliability.asterisk.deployment import Deployment
-from loadtests.reliability.asterisk.scenarios import CALL_SCENARIOS, Scenario, list_final_scenarios
+from loadtests.reliability.asterisk.scenarios import CALL_SCENARIOS, KAMAILIO_SCENARIOS, Scenario, list_final_scenarios
 from loadtests.reliability.asterisk.steps import check_idle
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 
@@ -41,7 +42,7 @@ def _plan_steps(site: Deployment, args: argparse.Namespace) -> list[tuple[str, S
     turn = [*VARIANTS].index(variant) + [*PORT_BY_TRANSPORT].index(transport)
     hiding, media = HIDING_MODES[turn % len(HIDING_MODES)], ("anchored", "direct")
     modes = map(" ".join, product(HIDING_MODES if args.full else [hiding], media))
-    steps = [*product(modes, CALL_SCENARIOS[role])]
+    steps = [*product(modes, KAMAILIO_SCENARIOS if variant == "kamailio" else CALL_SCENARIOS[role])]
     steps += product([f"{hiding} {media[turn % 2]}"], list_final_scenarios(site))
     return [step for step in steps if not args.scenarios or step[1].__name__ in args.scenarios]
 
@@ -76,6 +77,7 @@ def _run_matrix(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJson
         raise NamespacesNotPermitted("needs root for a chroot and network namespaces")
     version = install_asterisk(args.chroot)
     set_ups = [SetUp(*each) for each in product(args.roles, args.variants, args.transports)]
+    set_ups = [each for each in set_ups if each.role == "edge" or each.variant not in MID_REGISTRAR_VARIANTS]
     with ProcessPoolExecutor(args.jobs) as pool:
         results = list(pool.map(partial(_run_set_up, args, directory), set_ups))
     passed, failures = sum(count for count, _ in results), [failure for _, failure in results if failure]

@@ -43,7 +43,15 @@ VARIANTS: Final[dict[str, dict[str, str]]] = {
         "${PJSIP_DIAL_CONTACTS(${EXTEN})}": "PJSIP/${EXTEN}",
         "max_contacts = 3": "max_contacts = 1",
     },
+    "device_contacts": {
+        "add_path()": 'add_path(expires=600, contact="device")',
+        "support_path = yes": "support_path = no",
+        "rewrite_contact = yes": "rewrite_contact = no",
+    },
+    "shared_contact": {"add_path()": 'add_path(expires=600, contact="user")', "max_contacts = 3": "max_contacts = 1"},
+    "kamailio": {"add_path()": 'add_path(expires=600, contact="user")'},
 }
+MID_REGISTRAR_VARIANTS: Final = ("device_contacts", "shared_contact", "kamailio")  # only for the role "edge"
 _REPEAT_COMMENT: Final = "; Repeat for each extension.\n"
 _APPLY_MODE: Final = """
 

@@ -13,7 +13,7 @@ from loadtests.machine.certificates import generate_certificate
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes.asterisk import Asterisk
 from loadtests.nodes.rtpengine import Rtpengine
-from loadtests.nodes.servers import DOMAIN, wait_for
+from loadtests.nodes.servers import DOMAIN, Kamailio, wait_for
 from loadtests.phones.baresip import Baresip
 from loadtests.phones.push_service import FakePushService
 from loadtests.reliability.asterisk import configuration
@@ -87,6 +87,7 @@ class Deployment:
     def __init__(self, set_up: SetUp, chroot: Path, directory: Path, stack: ExitStack) -> None:
         self.set_up, self.directory, self._chroot, self._stack = set_up, directory, chroot, stack
         self.asterisks: list[Asterisk] = []
+        self.pbxs: list[Asterisk | Kamailio] = []
         self.phones: list[Baresip] = []
         self.network = stack.enter_context(NamespaceNetwork(_OFFICE))
         self.pair = _Pair(self.network, directory, uses_keepalived=False, relays="none")
@@ -128,7 +129,10 @@ class Deployment:
             wait_for(self.pair.active_node.bindings)
         else:
             for address in _PBX_IPS_BY_ROLE[self.set_up.role]:
-                self._start_asterisk(address, files)
+                if self.set_up.variant == "kamailio":
+                    self._start_kamailio(address)
+                else:
+                    self._start_asterisk(address, files)
             self.pair.start(users=0)
 
     def _start_asterisk(self, address: str, files: dict[str, str]) -> None:
@@ -138,6 +142,17 @@ class Deployment:
         asterisk = self._stack.enter_context(Asterisk(self._chroot, files | {"pjsip.conf": pjsip}))
         self._stack.callback(lambda: (self.directory / f"asterisk-{address}.log").write_text(asterisk.log))
         self.asterisks.append(asterisk)
+        self.pbxs.append(asterisk)
+
+    def _start_kamailio(self, address: str) -> None:
+        (self.directory / address).mkdir()
+        kamailio = Kamailio(self.directory / address, port=5060)
+        kamailio.host, kamailio.memory_mb = address, 32
+        kamailio.config_template_path = Path(__file__).with_name("kamailio.cfg")
+        kamailio.template_substitutions = {"DOMAIN": DOMAIN, "PASSWORD": PASSWORD}
+        self._stack.callback(kamailio.stop)
+        kamailio.start()
+        self.pbxs.append(kamailio)
 
     def _start_phones(self) -> None:
         servers, transport = dict.fromkeys(EXTENSIONS[:2], VIRTUAL_IP), self.set_up.transport
@@ -147,17 +162,20 @@ class Deployment:
         for (user, server), tone in zip(servers.items(), _TONES_HZ, strict=False):
             self.phones.append(self._start_softphone(user, DOMAIN, server, transport, tone))
 
-    def start_softphone(self, user: str, domain: str) -> Baresip:
+    def start_softphone(self, user: str, domain: str, expires: int = 600) -> Baresip:
         """Return a further softphone, which stays registered until the set-up ends."""
-        return self._start_softphone(user, domain, VIRTUAL_IP, self.set_up.transport, _TONES_HZ[-1])
+        return self._start_softphone(user, domain, VIRTUAL_IP, self.set_up.transport, _TONES_HZ[-1], expires)
 
-    def _start_softphone(self, user: str, domain: str, server: str, transport: str, tone: float) -> Baresip:
+    def _start_softphone(
+        self, user: str, domain: str, server: str, transport: str, tone: float, expires: int = 600
+    ) -> Baresip:
         phone = Baresip(
             self.directory / f"{user}@{domain}",
             user,
             PORT_BY_TRANSPORT[transport],
             local=_PRIVATE_IP,
             tone=tone,
+            expires=expires,
             password=PASSWORD,
             transport=transport,
             server_host=server,

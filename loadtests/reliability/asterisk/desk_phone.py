@@ -32,6 +32,7 @@ class DeskPhone(AutoReplyUserAgent):
         super().__init__(user, shared_transport, domain, auto_reply_status=180)
         shared_transport.party_by_user[""] = self
         self.credentials, self.push_parameters, self.direction = Credentials(user, password), "", "sendrecv"
+        self.expires = 3_600
         self._registration = self.new_registration()
         self._rtp = socket.socket(type=socket.SOCK_DGRAM)
         self._rtp.bind((host, 0))
@@ -70,7 +71,7 @@ class DeskPhone(AutoReplyUserAgent):
 
     def register(self, status: int = 200) -> ReceivedSipMessage:
         """Register, expect `status`, and return the response."""
-        headers = f"Contact: <{self.contact}{self.push_parameters}>\r\nExpires: 3600\r\n"
+        headers = f"Contact: <{self.contact}{self.push_parameters}>\r\nExpires: {self.expires}\r\n"
         response = self.request(self._registration, "REGISTER", headers)
         assert response.status == status, response
         return response

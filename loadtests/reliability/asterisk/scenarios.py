@@ -18,6 +18,7 @@ from loadtests.reliability.asterisk.configuration import (
     EXTENSIONS,
     FORWARDED_DID,
     LANDLINE,
+    MID_REGISTRAR_VARIANTS,
     OTHER_DOMAIN,
     OTHER_NUMBER,
     SHARED_EXTENSION,
@@ -37,6 +38,7 @@ from loadtests.reliability.ledger.agent import Leg
 
 Scenario = Callable[[Deployment], None]
 
+_SHORT_EXPIRES_S: Final = 20
 _PROMPTS_S: Final = 40.0  # longer than a greeting or a menu of the voicemail server
 
 # -- calls between extensions ------------------------------------------------------------------------------------------
@@ -57,6 +59,17 @@ def hold(site: Deployment) -> None:
         for direction in ("sendonly", "sendrecv"):
             desk.change_direction(call, direction)
         check_echo(caller, desk)
+        caller.command("hangup")
+        desk.expect("BYE")
+
+
+def relay_hold(site: Deployment) -> None:
+    """The callee holds and resumes through a proxy. baresip gets these re-INVITEs itself, and then records no more."""
+    caller = site.phones[0]
+    with site.desk_phone() as desk:
+        call = call_desk_phone(caller, desk)
+        for direction in ("sendonly", "sendrecv"):
+            desk.change_direction(call, direction)
         caller.command("hangup")
         desk.expect("BYE")
 
@@ -128,7 +141,55 @@ def wake_app(site: Deployment) -> None:
             app.reconnect()
         caller.command("hangup")
         app.expect("BYE")
-    assert "device-token" not in site.asterisks[0].log
+    assert "device-token" not in site.pbxs[0].log
+
+
+def refresh_app(site: Deployment) -> None:
+    """A suspended app is woken before its registration expires."""
+    with site.desk_phone() as app:
+        app.push_parameters, app.expires = ";pn-provider=fcm;pn-param=project;pn-prid=sleeper", 70
+        app.register()
+        app.disconnect()
+        push = site.push_service.received_pushes.get(timeout=app.expires)
+        assert (push["event"], push["prid"]) == ("refresh", "sleeper"), push
+        app.reconnect()
+
+
+def ring_all_devices(site: Deployment) -> None:
+    """A call rings both devices of a user, and the one that stays registered gets the next."""
+    caller = site.phones[0]
+    with site.desk_phone() as leaving, site.desk_phone() as staying:
+        leaving.register()
+        staying.register()
+        dial(caller, staying.user)
+        leaving.respond_to_call(486)
+        assert staying.request(staying.respond_to_call(), "BYE").status == 200
+        leaving.expires = 0
+        leaving.register()
+        invite_count = len(staying.received_requests("INVITE", ""))
+        dial(caller, staying.user)
+        staying.expect("INVITE", after=invite_count)
+        assert staying.request(staying.respond_to_call(), "BYE").status == 200
+
+
+def refresh_across_failover(site: Deployment) -> None:
+    """Neither node forwards a softphone's refreshes, and it can be called long after the expiry that it was told."""
+    phone = site.start_softphone(EXTENSIONS[3], DOMAIN, _SHORT_EXPIRES_S)
+
+    def count_local_refreshes() -> int:
+        return sum(site.pair.active_node.statistics("local_refreshes").values())
+
+    def count_forwarded() -> int:
+        return sum(pbx.log.count("REGISTER sip:") for pbx in site.pbxs)
+
+    forwarded = count_forwarded()
+    assert forwarded
+    assert wait_until(count_local_refreshes, _SHORT_EXPIRES_S, 0.2), "no local response before the failover"
+    _cut_power(site)
+    assert wait_until(count_local_refreshes, 2 * _SHORT_EXPIRES_S, 0.2), "no local response after the failover"
+    assert count_forwarded() == forwarded
+    connect(site.phones[0], phone)
+    hang_up(phone, site.phones[0])
 
 
 def busy_lamp(site: Deployment) -> None:
@@ -369,12 +430,18 @@ CALL_SCENARIOS: Final[dict[str, tuple[Scenario, ...]]] = {
     "customer": (call_did, forward_call, claim_foreign_number),
     "voicemail": (leave_message, call_mailbox),
 }
+KAMAILIO_SCENARIOS: Final = (plain_call, relay_hold, wake_app, offline_extension)
 
 
 def list_final_scenarios(site: Deployment) -> list[Scenario]:
     """Return the scenarios that run once, after the calls."""
-    role, _, transport = site.set_up
+    role, variant, transport = site.set_up
+    if variant in MID_REGISTRAR_VARIANTS:
+        failovers = [fail_over, refresh_across_failover] if transport == "udp" else [fail_over_and_reconnect]
+        return [ring_all_devices, *failovers]
     scenarios: list[Scenario] = [busy_lamp, drain, wrong_password] if role == "edge" else []
+    if site.set_up == ("edge", "manual", "tls"):  # once, because it is slow
+        scenarios.insert(0, refresh_app)
     if role == "voicemail":
         scenarios += [keep_tenants_apart, confirm_star_code]
     if site.set_up == ("voicemail", "direct_media", "tcp"):  # once, because it is slow
