@@ -431,7 +431,6 @@ SCRIPT_FEATURES_NEEDED_BY_SETTINGS: Final = {
     "drouting.use_domain drouting.default_group": "do_routing()",
     "ldap.*": "ldap_* h350_*",
     "mid_registrar.*": "mid_registrar_*",
-    "mid_registrar.outgoing_expires": "mid_registrar.mode=[!0]*",
     "msilo.*": "m_store m_dump",
     "nat_traversal.keepalive_*": "nat_keepalive",
     "path.enable_r2": "add_path*",

@@ -311,10 +311,6 @@ def test_tls_cfg_is_read_line_by_line(tmp_path):
         (modparam("path.enable_r2", 1), "route[A] { add_path(); }"),
         (modparam("rr.ignore_sips", 1), "route[A] { record_route(); }"),
         (modparam("registrar.path_use_received", 1), modparam("registrar.use_path", 1)),
-        (
-            modparam("mid_registrar.outgoing_expires", 60) + "route[A] { mid_registrar_save(); }\n",
-            modparam("mid_registrar.mode", 1),
-        ),
         ('loadmodule "ldap.so"\n', 'route[A] { ldap_search("a"); }'),
     ],
 )
