@@ -263,7 +263,7 @@ def _dialog_settings_for_test(
     """
     options: dict[str, object] = {"capacity": DIALOG_CAPACITY}
     if profiles is not None:
-        options["profiles"] = tuple(profiles)
+        options["profiles"] = tuple(dict.fromkeys([*profiles, *settings.profiles]))  # such as those of `[service]`
     is_enabled = settings.enabled or is_needed or profiles is not None
     return settings.model_copy(update=options) if is_enabled else None
 

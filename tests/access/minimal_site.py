@@ -30,6 +30,7 @@ def write_needed_settings(policy: str, gateway_settings: str) -> str:
     elif re.search(r"\.(authorize|save|lookup)\(", policy):
         lines.append("auth.enabled = true")
     lines += [f"tables.{name} = {{}}" for name in set(re.findall(r'table\("(\w+)"', policy))]
+    lines += ["tables.spent = {}"] if "Budget(" in policy else []
     if profiles := set(re.findall(r'join_profile\(\s*"(\w+)"', policy)):
         lines.append(f"dialog.profiles = {sorted(profiles)}")
     sets = {name for call in re.findall(r"(?:relay|record)_to\((.*)", policy) for name in re.findall(r'"(\w+)"', call)}

@@ -17,8 +17,8 @@ CARRIERS = {
     "routed": {"table": "dr_gateways", "ringing_within": 6},
 }
 TO_CARRIERS = re.compile(r'relay_to\(("carriers"|request\.routes|routes|gateway|carrier)')
-# These depend on the caller or a database, or send the call to one gateway on purpose.
-NO_PLAIN_ROUTING = re.compile(r"if request\.|sql_query|mark_down")
+# These depend on the caller, a database or a table, or send the call to one gateway on purpose.
+NO_PLAIN_ROUTING = re.compile(r"if request\.|sql_query|budget=|mark_down")
 HANDLER = (
     'import sipherd\n@sipherd.on_request("INVITE")\nasync def call(request):\n    user = await request.authorize()\n'
 )

@@ -116,7 +116,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     },
     GATEWAY: {
         NOTHING: """uri each_address enabled weight priority calls per_second user sources listener our_name username
-            register_seconds attrs description outbound_proxy""",
+            register_seconds attrs description outbound_proxy carrier""",
         Requirement("the dialled number, which user replaces", lambda _, own: not own.user): "prefix strip",
         _sibling("username"): "password",
         _sibling("register_seconds"): "aor registrar contact contact_params third_party_registrant",

@@ -20,6 +20,10 @@ class Rate(NamedTuple):
         connection_fee: What each answered call costs in addition.
         first_increment: The seconds that are billed at least.
         increment: The seconds to which the rest of a call is rounded up.
+
+    Example:
+        if (rate := request.rate("north")) and rate.per_minute > 1:
+            request.reply(403)
     """
 
     prefix: str
@@ -29,7 +33,12 @@ class Rate(NamedTuple):
     increment: int
 
     def cost(self, seconds: float) -> Decimal:
-        """Return what an answered call of this duration costs."""
+        """Return what an answered call of this duration costs.
+
+        Example:
+            if rate := request.rate("north"):
+                request.log("three minutes", cost=rate.cost(180))
+        """
         per_minute, fee = (int(each * rate.MICROS_PER_UNIT) for each in (self.per_minute, self.connection_fee))
         exact = rate.Rate(per_minute, fee, self.first_increment, self.increment)
         return _to_decimal(exact.cost(round(1_000 * seconds)))

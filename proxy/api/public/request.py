@@ -471,9 +471,7 @@ class Request(RequestEditor):
                 request.relay("sip:voicemail@192.0.2.20")
         """
         request = self._request
-        core_targets = None if targets is None else _unwrap_targets(targets)
-        if targets is None and not request.in_dialog and take_route_to_shared_contact(request.forwarding):
-            core_targets = request.lookup()
+        core_targets = _find_implied_targets(request) if targets is None else _unwrap_targets(targets)
         if authenticate and not may_relay(request, core_targets, None):
             return _make_denied_result(request)
         if next_hop is not None or socket is not None:
@@ -506,23 +504,19 @@ class Request(RequestEditor):
     ) -> Awaitable[RelayResult]:
         """Forward the request to a gateway set, failing over until one gateway accepts it.
 
-        If members of a named set have rate decks, the cheapest is tried first; see docs/lcr.md.
-
         Args:
-            gateways: The name of a `[gateways.NAME]` section, the result of `routes()`, or one
-                gateway from `select_gateways`.
+            gateways: The name of a `[gateways.NAME]` section, whose members are ordered by their rate decks if they
+                have any; the result of `routes()`; or one gateway from `select_gateways`.
             key: Requests with the same key go to the same gateway while it is up.
             max_attempts: The maximum number of gateways to try; 0 tries all.
-            failover_on: The status codes that cause failover, unless the call has rung; by default
-                408, 500, 502, 503 and 504.
+            failover_on: The statuses that cause failover, unless the call has rung; by default 408, 500 and 502 to 504.
             timeout: Seconds to wait for each gateway's final response.
             response_timeout: Seconds to wait for each gateway's first response.
             resource: Count the call against this load_balancer resource only.
             authenticate: With `[auth]`, authenticate the sender as `save` does, unless it is a gateway or a trusted
                 address, and reject a carrier's call to a carrier. False relays for any sender, as a public voicemail
                 number or a transit service must.
-            budget: The spending caps of the call. A gateway whose price they do not allow is skipped. If that leaves
-                none, the call is rejected with 403. An emergency call ignores them.
+            budget: The caps of a call, except of an emergency call. If they allow no gateway's price, it gets 403.
 
         Returns:
             The result. Its `gateway` is None if all attempts failed. Unless the handler does
@@ -534,8 +528,7 @@ class Request(RequestEditor):
             RuntimeError: There is a `budget`, but no `[tables.spent]`.
 
         Example:
-            result = await request.relay_to("carriers")
-            if result.gateway is None:
+            if (result := await request.relay_to("carriers")).gateway is None:
                 request.log("no carrier", status=result.status)
         """
         destination = _unwrap_gateways(gateways)
@@ -1023,6 +1016,11 @@ def _unless_parallel(request: ProxyRequest) -> ProxyRequest:
     if request.parallel_forward is not None:
         raise RuntimeError("a forward_target() cannot be parked, retrieve a parked call or pick one up")
     return request
+
+
+def _find_implied_targets(request: ProxyRequest) -> Any:
+    """Return the devices behind a Contact that the edge has registered for a user; None to follow the Route."""
+    return request.lookup() if not request.in_dialog and take_route_to_shared_contact(request.forwarding) else None
 
 
 def _unwrap_targets(targets: Any) -> list[InternalTarget]:

@@ -19,6 +19,7 @@ from tests.simulation.billing.network import Network, WorkerNetwork, needs_respo
 from tests.simulation.billing.node import ALICE, BOB, CALL_LIMIT, HIDING_CALLS, TRUNK_HOSTS, Node
 from tests.simulation.billing.party import Party
 from tests.simulation.billing.sites import PHONE_NETWORKS, TRANSPORTS, TRUNK_NETWORKS, Site
+from workers.settings.service import SERVICE_PROFILES
 from workers.settings.storage import DialogSettings
 
 LANDLINE: Final = f"{LANDLINE_PREFIX}01"
@@ -88,7 +89,9 @@ class Simulation:
         sites = self._choose_sites()
         self._has_pings = scenario.trouble != "silence"
         interval_s = PING_INTERVAL_S if self._has_pings else 24 * _HOUR_S
-        settings = DialogSettings(enabled=True, capacity=32, profiles=("caller",), options_ping_interval=interval_s)
+        settings = DialogSettings(
+            enabled=True, capacity=32, profiles=SERVICE_PROFILES, options_ping_interval=interval_s
+        )
         if scenario.has_failing_writes:  # by default, a call to a phone passes without a CDR if it gets no record
             settings = settings.model_copy(update={"when_full": "refuse"})
         self.misbehaviour = Misbehaviour(self._random, scenario.trouble)

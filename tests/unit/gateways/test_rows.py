@@ -458,7 +458,7 @@ DECIDED_BY_THE_TABLE = {"uri", "enabled", "weight", "priority", "prefix", "strip
 ACCOUNT = {"uri": "sip:192.0.2.9", "username": "us", "register_seconds": 60}
 OTHER_VALUES = {
     **dict.fromkeys(("calls", "per_second", "register_seconds"), 7),
-    **dict.fromkeys(("user", "our_name", "username", "password"), "other"),
+    **dict.fromkeys(("user", "our_name", "username", "password", "carrier"), "other"),
     **dict.fromkeys(("outbound_proxy", "aor", "registrar", "contact", "third_party_registrant"), "sip:x@other.example"),
     "sources": ["198.51.100.0/24"],
     "contact_params": ";a",

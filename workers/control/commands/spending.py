@@ -15,7 +15,7 @@ from workers.control.commands.declaration import Scope, command
 from workers.runtime.spending import open_spending_table
 from workers.system.clocks import wall_ms
 
-_ACCOUNT = {"account": "A user as user@domain, or a tenant's domain."}
+_ACCOUNT_HELP = "A user as user@domain, or a tenant's domain."
 
 
 class SpendingCommands(CommandGroup):
@@ -23,7 +23,7 @@ class SpendingCommands(CommandGroup):
 
     @command(
         changes=False,
-        parameters=_ACCOUNT,
+        parameters={"account": _ACCOUNT_HELP},
         fields={
             "spent": "The amount that counts against the cap, with what the current calls have reserved.",
             "alert": "The account's alert; absent if it has none.",
@@ -37,7 +37,7 @@ class SpendingCommands(CommandGroup):
         alert = find_alert(table, name)
         return {"spent": spent} if alert is None else {"spent": spent, "alert": alert.describe()}
 
-    @command(changes=True, scope=Scope.REPLICATED, parameters=_ACCOUNT)
+    @command(changes=True, scope=Scope.REPLICATED, parameters={"account": _ACCOUNT_HELP})
     def spending_reset(self, account: str) -> str:
         """Give an account its whole spending cap again, and dismiss its alert."""
         table, name = self._open_table(), encode_account(account.encode())

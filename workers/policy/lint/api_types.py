@@ -57,6 +57,8 @@ BOUNDS_BY_MEMBER: Final = {
     "Uri.port": (1, 65_535),
     "Snapshot.via_port": (1, 65_535),
     "Target.q": (0, 1),
+    "Budget.tenant_daily_cents": (0, 2**63 - 1),
+    "Budget.max_cents_per_minute": (0, 2**63 - 1),
 }
 _ELEMENT_BY_MAPPING_NAME: Final = {"Headers": ValueSet((str,)), "Table": ValueSet((str, int))}
 
@@ -158,7 +160,9 @@ def _members_defined_in_class_body(
     }
     for node in definition.body:
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-            yield (node.target.id, AttributeOrMethodTypeInfo(_resolve_annotation(node.annotation, owner, names)[0]))
+            result = _resolve_annotation(node.annotation, owner, names)[0]
+            bounds = BOUNDS_BY_MEMBER.get(f"{owner.__name__}.{node.target.id}")
+            yield node.target.id, AttributeOrMethodTypeInfo(result and result._replace(bounds=bounds))
         elif isinstance(node, FunctionNode):
             result, is_awaited = _resolve_annotation(node.returns, owner, names)
             result = result and result._replace(bounds=BOUNDS_BY_MEMBER.get(f"{owner.__name__}.{node.name}"))

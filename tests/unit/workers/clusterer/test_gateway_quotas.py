@@ -560,7 +560,7 @@ def test_carrier_command_is_superseded_too_and_truncated_one_ignored(context):
 def test_dispatcher_priorities_only_order_failover(node):
     entry = GatewayEntry("north", "sip:192.0.2.1")
     groups = {t: GatewaySetDefinition("weight", 30, False, t, 1, [entry]) for t in ("", "dr_gateways", "dispatcher")}
-    source: Any = SimpleNamespace(gateway_sets=groups, route_snapshot=None)
+    source: Any = SimpleNamespace(gateway_sets=groups, route_snapshot=None, open_rate_tables=dict)
     sets = build_gateways(source, node.gateways, lambda: 0.0).sets
     assert [sets[table].balances_across_priorities for table in groups] == [False, False, True]
 

@@ -72,6 +72,7 @@ from workers.runtime.gateways import gateway_snapshot_path
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.media_relays import build_media_relay_sets, set_relay_enabled
+from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS
 from workers.runtime.revision import ConfigRevision
 from workers.settings.phones import RegistrarSettings
 from workers.settings.routing import ResolverSettings as Settings
@@ -794,7 +795,7 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(context, tmp_pa
             results.append(harness.worker.gateways.is_initial_load_done)
             context.tables.gateways.count_db_load_attempt()
             results.append(harness.worker.gateways.is_initial_load_done)
-    assert results == [True, True, False, True, False, True]
+    assert results == [False, True] * 3, "configured gateways wait for their rate decks"
 
 
 # -- Periodic checks -------------------------------------------------------------------------------
@@ -806,6 +807,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(context, tmp_p
     with worker_with_settings(context, tmp_path / "own", **sections) as harness:
         worker = harness.worker.worker_context
         read = {"groups": {"out": {"1": [["a", "sip:192.0.2.1"]]}}, "engines": ["127.0.0.7:2223"]}
+        read[TABLE_DATA_KEY_FOR_DECKS] = {}
         route_table = RouteTable.create_table_file(
             str(gateway_snapshot_path(tmp_path / "own", 1)), {}, 0, orjson.dumps(read)
         )
