@@ -72,7 +72,10 @@ def respond_to_refresh(
     if has_failed or selected is None or not table.is_gateway_available(selected.state_table_row, worker.wall_ms):
         return gateway if refresh.respond_during_outage() else None
     recovered_at = read_recovery_time(table, gateway.state_table_row)
-    return gateway if selected is gateway and refresh.respond_within_grant(recovered_at) else None
+    if selected is gateway and refresh.respond_within_grant(recovered_at):
+        return gateway
+    refresh.hold_while_forwarded()
+    return None
 
 
 def find_registrar(request: ProxyRequest, members: GatewaySet, policy_key: bytes) -> Gateway | None:

@@ -80,8 +80,8 @@ def add_path(forwarding_state: ForwardingState, expires: int, contact_mode: str)
     upstream = forwarding_state.upstream_registration
     params: list[bytes] = []
     for contact in parse_contacts(message.headers(CONTACT)):
-        # Only the binding has the phone's URI if the registrar gets ours.
-        if contact.uri and (upstream is None or not upstream.contact_mode):
+        # Only the binding leads to the phone if the registrar gets our URI, or keeps the Path for longer.
+        if contact.uri and (upstream is None or not upstream.contacts):
             params.append(
                 build_flow_token(
                     signer, _FLOW_TOKEN_PATH_PARAM, _PATH_TOKEN_ENCRYPTION_CONTEXT, contact.uri, nat_address

@@ -39,6 +39,7 @@ _REPEATED_HEADERS: Final = (b"Service-Route", b"P-Associated-URI", b"Require", b
 _MAX_REPEATED_BYTES: Final = 1_024  # with more, the registrar responds to every refresh
 _MAX_COMMIT_ATTEMPTS: Final = 8
 _OUTAGE_EXPIRES_S: Final = 60  # so that the phones are back soon after the registrar
+_HOLD_S: Final = 10  # the response timeouts of two registrars
 _MAX_OUTAGE_S: Final = 3_600  # after the end of a grant
 
 
@@ -67,6 +68,14 @@ class UnchangedRefresh:
         now, seconds = self.request.worker.wall, min(self.mapped.requested_s, _OUTAGE_EXPIRES_S)
         is_in_time = now < self.grant.expires_at + _MAX_OUTAGE_S
         return is_in_time and self._respond(seconds, max(self.binding.expires_at, now + seconds))
+
+    def hold_while_forwarded(self) -> None:
+        """Keep a binding that is about to expire until a silent registrar has timed out, and no longer."""
+        worker, binding = self.request.worker, self.binding
+        until = min(min(worker.wall, binding.modified_at + self.mapped.requested_s) + _HOLD_S, self.grant.expires_at)
+        if until > binding.expires_at:
+            binding.expires_at = until
+            _commit(worker, self.mapped.token.aor, self.cas_token, self.bindings, [binding])
 
     def _respond(self, seconds: int, expires_at: int) -> bool:
         worker, binding = self.request.worker, self.binding

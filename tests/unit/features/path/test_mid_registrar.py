@@ -203,7 +203,7 @@ def test_shared_contact_has_no_parameters_of_a_device(tmp_path):
     assert site.requests[-1].header("Contact") == f"<{site.live_contacts[0]}>;expires=600"
 
 
-@pytest.mark.parametrize("options", [BY_DEVICE, BY_USER])
+@every_mode
 def test_expired_binding_is_unavailable_and_is_not_unregistered(tmp_path, options):
     site = Site(tmp_path, options)
     registered(site)
@@ -283,7 +283,7 @@ def test_changed_password_takes_effect_at_the_next_forwarded_refresh(tmp_path):
     assert all(phone.refresh(54) for _ in range(5))
     site.kit.advance(54)
     assert phone.register() == 401
-    site.kit.advance(7)
+    site.kit.advance(11)  # the binding was held for the time that the registrar may take
     assert site.ring() == []
 
 
@@ -310,6 +310,30 @@ def test_phone_stays_registered_for_an_hour_while_the_registrar_is_silent(tmp_pa
         assert phone.granted_s == 60
         site.kit.advance(50)
     assert 4_200 <= site.now - started_at < 4_260
+
+
+@every_mode
+def test_refresh_at_the_last_moment_survives_a_silent_registrar(tmp_path, options):
+    site = Site(tmp_path, options)
+    phone = registered(site)
+    for _ in range(5):
+        phone.refresh(59)
+    site.is_silent = True
+    assert not phone.refresh(59)
+
+
+@every_mode
+def test_rejected_refreshes_keep_no_binding_alive(tmp_path, options):
+    site = Site(tmp_path, options)
+    phone = registered(site)
+    for _ in range(5):
+        phone.refresh(59)
+    phone.password = "wrong"
+    site.kit.advance(59)
+    for _ in range(12):
+        assert phone.register() == 401
+        site.kit.advance(1)
+    assert site.bindings == []
 
 
 def test_phone_with_a_long_expiry_returns_soon_after_an_outage(tmp_path):
