@@ -155,12 +155,14 @@ CASES = [
     ([("table_set", "notes", "key", "value"), ("table_remove", "notes", "key")], lambda node: not table_value(node)),
     *(([(name,)], None) for name in ("address_reload", "auth_drop", "domain_reload", "dr_reload", "ds_reload")),
     ([("reg_reload",)], None),
+    ([("gateway_restarted", "north")], None),
     ([("rtp_relay_update",)], None),
 ]
 # These fail alike on both nodes, for lack of a feature or a subject.
 FAILING_CASES = [
     ("dp_reload",),
     ("rtpengine_reload",),
+    ("spending_reset", "alice@example.com"),
     ("stir_cache_clear",),
     ("rtpengine_move", "127.0.0.1:1"),
     ("cluster_hand_over",),

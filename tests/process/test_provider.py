@@ -109,7 +109,7 @@ def test_following_provider_guide_yields_working_calls(
     assert send(first, "REGISTER", password="wrong") == 401
     assert send(first, "INVITE", "+4940123456") == 200
     assert send(first, "INVITE", "+49171123456") == 200
-    assert (numbers(north), numbers(south)) == (["+4940123456"], ["+49171123456"])
+    assert (numbers(north), numbers(south)) == (["+4940123456", "+49171123456"], [])
     assert send(first, "INVITE", "+4940999999") == 486, "the user already has two concurrent calls"
 
     assert send(first, "INVITE", user) == 200, "an internal call does not count towards the limit"

@@ -185,7 +185,7 @@ def test_commands_are_served_while_api_requests_wait_for_the_database(shared):
     command = b'{"jsonrpc": "2.0", "id": 1, "method": "auth_cache"}'  # this needs a fork too
     with closing(sqlite3.connect(file)) as blocker, ThreadPoolExecutor(6) as pool:
         blocker.execute("BEGIN IMMEDIATE")
-        writes = [pool.submit(api.request, "PUT", ALICE, {}) for _ in range(6)]
+        writes = [pool.submit(api.request, "PUT", ALICE, {"password": f"secret-{n}"}) for n in range(6)]
         time.sleep(0.3)
         with closing(HTTPConnection("127.0.0.1", api.port, timeout=20)) as connection:
             connection.request("POST", "/mi", command)
