@@ -189,7 +189,7 @@ class Database(MonitoredDatabase):
 
     def _raise_if_only_locked(self, error: SQLAlchemyError) -> None:
         """Raise `DatabaseLocked` if a transaction has given up on an SQLite file that can still be read."""
-        if not isinstance(getattr(error, "orig", None), sqlite3.Error):
+        if self._connection is None or not isinstance(getattr(error, "orig", None), sqlite3.Error):
             return
         self._roll_back()
         self._is_retry = False
@@ -345,6 +345,8 @@ class Database(MonitoredDatabase):
                 ):
                     raise
         self.drop_connection()
+        if self._heartbeat is not None:  # connecting may wait as long as a statement
+            self._heartbeat()
         self._connection, self._session_limits_sql = self.engine.connect(), ""
         if self.uses_autocommit:
             self._connection.execution_options(isolation_level="AUTOCOMMIT")

@@ -68,9 +68,11 @@ def test_unreadable_file_is_down(database, other):
     database.drop_connection()
     other.execute("PRAGMA locking_mode = EXCLUSIVE")
     other.execute("UPDATE counts SET value = 10")
-    with pytest.raises(DatabaseUnavailable) as failure:
-        database.run_in_transaction(increment)
-    assert (type(failure.value), database.is_available()) == (DatabaseUnavailable, False)
+    with closing(Database(str(database.url), Mock(), heartbeat=(heartbeat := Mock()))) as database:
+        with pytest.raises(DatabaseUnavailable) as failure:
+            database.run_in_transaction(increment)
+        assert (type(failure.value), database.is_available()) == (DatabaseUnavailable, False)
+    assert heartbeat.call_count == database.conflict_retry_count + 1, "one for each attempt to connect"
 
 
 @pytest.mark.parametrize(("interval_s", "is_overdue"), [(1, True), (30, False)])
