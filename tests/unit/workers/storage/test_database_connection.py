@@ -220,7 +220,7 @@ def test_each_statement_sends_heartbeat():
     signs = []
     database = Database("sqlite://", RecordingLog(), heartbeat=lambda: signs.append(1))  # type: ignore[arg-type]
     database.fetch_rows(text("SELECT 1"))
-    assert len(signs) == 3, "BEGIN and COMMIT can be slow too"
+    assert len(signs) == 4, "connecting, BEGIN and COMMIT can be slow too"
     database.close()
 
 
