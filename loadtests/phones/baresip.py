@@ -53,7 +53,7 @@ module_tmp account.so
 module_app menu.so
 module_app ctrl_tcp.so
 ctrl_tcp_listen 127.0.0.1:{ctrl}
-snd_path {directory}
+snd_path .
 ringback_disabled yes
 """
 
