@@ -587,7 +587,7 @@ def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
     assert sorted(ids) == sorted(written)
     totals = {"calls": 10, "answered": 10, "duration": "1.000", "priced": 10, "cost": "1.00"}
     summary = {"totals": totals, "groups": {"example.com": totals}, "problems": []}
-    assert get(f"{filters}&by=tenant", CDR_TOTALS_PATH) == (200, summary)
+    assert get(f"{filters}&by=tenant&internal=true", CDR_TOTALS_PATH) == (200, summary)
     assert get("to=2999-01-01Z")[1]["problems"] == ["the period has not ended"]
     for query in ("user=", "from=soon", "from=2999-01-01Z", "after=x", "direction=up", "answered=1", "by=day"):
         assert get(query)[0] == 422, query
