@@ -28,7 +28,7 @@ _PRESENTED_FIELDS: Final = frozenset({"caller", "caller_id", "call_id", "attest"
 # What the provider buys from whom.
 _PROVIDER_FIELDS: Final = frozenset(
     {"cost", "price_per_minute", "billed_seconds", "cost_estimated", "gateways", "destination", "failed_attempts"}
-    | {"invoice_numbers", "profiles", "variables", "forks", "details"}
+    | {"profiles", "variables", "forks", "details"}
 )
 
 
