@@ -40,7 +40,7 @@ USED_ELSEWHERE = {
         "ping_support", "media_node", "transfer_count",
     },
     "fields of the CDR type": {
-        "siprec",
+        "invoice_numbers", "siprec",
     },
     "fields that are set by their names": {
         "last_reinvite", "sdp_origins",
