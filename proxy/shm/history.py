@@ -115,12 +115,20 @@ class HistoryEvent(NamedTuple):
     hangup_reason: bytes = b""
     failed_attempts: bytes = b""
     media: bytes = b""
+    # The local users of a call, as user@domain. None of them comes from a header that the sender can choose.
+    caller_account: bytes = b""  # the user who has authenticated
+    callee_account: bytes = b""  # the user whom the call was for; also the AoR of a failed REGISTER
+    other_accounts: bytes = b""  # a line for each other user who was called, or who forwarded or transferred the call
+    billed_to: bytes = b""  # the user who pays
+    cost: bytes = b""  # as in the CDR
+    forwards: bytes = b""  # JSON, as in the CDR
+    is_withheld: bool = False  # only the caller's own tenant may see who has called
 
     def encode(self) -> bytes:
         """Serialize the event for storage and replication."""
         numbers = self.code, self.duration_ms, self.occurrences, self.repeat_span_s, self.node
         event = encode_event(self.kind, self.at_ms, self[2:10] + self[15:18], *numbers)
-        return append_cause(event, self.cause) + encode_summary(self[19:])
+        return append_cause(event, self.cause) + encode_summary(self[19:23])
 
     @classmethod
     def decode(cls, body: bytes) -> HistoryEvent:
@@ -133,7 +141,15 @@ class HistoryEvent(NamedTuple):
         rest = body[_EVENT_STRUCT.size + sum(sizes) :]
         cause = rest.partition(CAUSE_MARKER)[2].partition(b"\0")[0]
         summary = (rest.partition(SUMMARY_MARKER)[2].partition(b"\0")[0] + b"\n\n\n").split(b"\n")[:4]
-        return cls._make([kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause, *summary])
+        fields = [kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause, *summary]
+        return cls._make([*fields, *[b""] * 6, False])
+
+    @property
+    def accounts(self) -> set[bytes]:
+        """The local users to whom the event belongs."""
+        if EventKind.REGISTERED <= self.kind <= EventKind.EXPIRED:
+            return {self.user}
+        return {self.caller_account, self.callee_account, *self.other_accounts.split(b"\n")} - {b""}
 
     @property
     def duration_s(self) -> int:

@@ -359,7 +359,7 @@ def _format_timestamp_ms(at_ms: int) -> str:
 
 def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
-    fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()}
+    fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in [*event._asdict().items()][:23]}
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     for name in ("failed_attempts", "media"):
         with suppress(orjson.JSONDecodeError):
