@@ -95,7 +95,8 @@ nav:
       - Running sipherd: operate.md
       - Upgrades and rollback: upgrade.md
       - Backup, restore and file rotation: backup.md
-      - Management access and audit log: management.md
+      - Management access: management.md
+      - Audit log, change log and erasure: audit.md
       - Monitoring: monitoring.md
       - Troubleshooting: trouble.md
       - Explain a call, test a change: explain.md
