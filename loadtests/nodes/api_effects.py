@@ -88,7 +88,8 @@ class ProvisioningEndToEndTest:
         self._expect_on_all_nodes(True, self._can_register, "bob@example.com", "bob's")
 
     def _check_domain_provisioning(self) -> None:
-        self.api.request_and_assert_status(201, "PUT", "users/bob@example.net", {"password": "tenant"})
+        self.api.request_and_assert_status(409, "PUT", "users/bob@example.net", {"password": "tenant"})
+        self.api.request_and_assert_status(201, "PUT", "users/bob@example.net", {"password": "tenant", "force": True})
         self._expect_on_all_nodes(421, self._register, "bob@example.net", "tenant")
         self.api.request_and_assert_status(201, "PUT", "domains/example.net", {})
         self._expect_on_all_nodes(200, self._register, "bob@example.net", "tenant")

@@ -179,6 +179,7 @@ subscriber_table = _table(
     Column("contacts", Text, nullable=True, info={"optional": True}),
     Column("display_name", _char_type(64), nullable=True, info={"optional": True, "any_type": True}),
     Column("public_number", _char_type(64), nullable=True, info={"optional": True}),  # one of the user's aliases
+    Column("created_ms", BigInteger, nullable=True, info={"optional": True}),  # the Unix time of the user's creation
     UniqueConstraint("username", "domain", name="account_idx"),
     Index("username_idx", "username"),
 )
@@ -207,6 +208,34 @@ rate_decks_table = _table(
     _text_column("currency", 3),
     Column("data", Text, nullable=False),
     UniqueConstraint("part_key", name="rate_deck_part_idx"),
+)
+CHANGE_LOG_TEXT_WIDTHS: Final = {
+    "tenant": 64,
+    "kind": 16,
+    "action": 64,
+    "record_id": 255,
+    "operator": 128,
+    "interface": 16,
+    "source": 64,
+}
+# Not in OpenSIPS: who has changed what (`workers/provisioning/change_log.py`).
+change_log_table = _table(
+    "sipherd_changes",
+    Column("id", _UNSIGNED_BIGINT, primary_key=True, autoincrement=False),
+    _number_column("account_hash", None, _UNSIGNED_BIGINT),
+    *(Column(name, String(width), nullable=False) for name, width in CHANGE_LOG_TEXT_WIDTHS.items()),
+    Column("fields", Text, nullable=False),  # JSON
+    Column("batch", _UNSIGNED_BIGINT, nullable=True),  # the order in which peers copy this database's entries
+    Index("change_account_idx", "account_hash", "id"),
+    Index("change_tenant_idx", "tenant", "id"),
+    Index("change_kind_idx", "kind", "id"),
+    Index("change_batch_idx", "batch", "id"),
+)
+# Not in OpenSIPS: the last batch of each peer's change log that this database has copied.
+change_log_cursors_table = _table(
+    "sipherd_changes_copied",
+    Column("node", _UNSIGNED_INT, primary_key=True, autoincrement=False),
+    _number_column("batch", None, _UNSIGNED_BIGINT),
 )
 uri_table = _table(
     "uri",

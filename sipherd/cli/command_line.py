@@ -514,7 +514,11 @@ def db_import(dry_run: bool, force: bool, config: Path, **table: Any) -> None:
 
     settings = load_config_with_sql(config)
     commands.import_csv(
-        settings, send_if_running, read_table_file(**table), lambda file: UserImport(file, settings, force), dry_run
+        settings,
+        send_if_running,
+        read_table_file(**table),
+        lambda file, progress: UserImport(file, settings, force, progress=progress),
+        dry_run,
     )
 
 
@@ -538,7 +542,7 @@ def db_import_aliases(dry_run: bool, move: bool, force: bool, config: Path, **ta
         settings,
         send_if_running,
         read_table_file(**table),
-        lambda file: AliasImport(file, settings, move, force),
+        lambda file, progress: AliasImport(file, settings, move, force, progress=progress),
         dry_run,
     )
 

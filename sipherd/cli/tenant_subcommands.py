@@ -131,7 +131,11 @@ def db_import_tenants(dry_run: bool, config: Path, **table: Any) -> None:
 
     settings = load_config_with_sql(config)
     commands.import_csv(
-        settings, send_if_running, read_table_file(**table), lambda file: TenantImport(file, settings), dry_run
+        settings,
+        send_if_running,
+        read_table_file(**table),
+        lambda file, progress: TenantImport(file, settings, progress),
+        dry_run,
     )
 
 

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest.mock import ANY
 from urllib.parse import quote
 
 import pytest
@@ -176,6 +177,7 @@ def test_user_is_returned_without_credentials(shared):
         "settings": {},
     }
     alice |= {"display_name": "", "number": "", "inherited_settings": {}, "tenant_suspended": False}
+    alice["created_at"] = ANY
     assert api.request_and_assert_status(200, "GET", "users/alice%40Example.COM.") == alice
     assert api.request_and_assert_status(200, "GET", "users") == {"items": [alice], "next": None}
 

@@ -12,8 +12,9 @@ from sqlalchemy import Connection
 
 from proxy.errors import ExitStatus, SipherdError
 from workers.provisioning.changes import WriteRequest, write_records
-from workers.provisioning.commands import RECORDS_PER_MESSAGE, CommandSender
-from workers.provisioning.confirmation import CommittedChange
+from workers.provisioning.commands import CommandSender
+from workers.provisioning.confirmation import RECORDS_PER_MESSAGE, CommittedChange
+from workers.provisioning.edits import identify_shell_user
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
 from workers.provisioning.settings_text import (
@@ -115,7 +116,7 @@ class AccountCommands:
 
         `check` runs before each commit, and may raise SipherdError. Return True if anything has changed.
         """
-        changes, committed = ChangedRecords(), None
+        changes, committed = ChangedRecords(author=identify_shell_user()), None
 
         def write(connection: Connection) -> None:
             request = build_request(connection)

@@ -8,8 +8,9 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from proxy.features.auth.directory_records import is_public_number
-from proxy.features.auth.user_settings import InvalidSettings, decode_settings, merge_settings
+from proxy.features.auth.user_settings import SECRET_MARK, InvalidSettings, decode_settings, merge_settings
 from workers.provisioning.account_names import read_new_name, remove_spaces
+from workers.provisioning.edits import FieldChanges
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import SettingsCheck
 from workers.settings.sections import Config
@@ -42,7 +43,7 @@ def change_settings(
     inherited: str,
     number: str,
     location: FieldPath,
-) -> tuple[str | None, list[str]]:
+) -> tuple[str | None, FieldChanges]:
     """Return the new value of the column `settings`, and the fields that change. Raise ApiProblem if one is invalid."""
     if check is None:
         raise make_http_409_error((*location, "settings"), NO_SETTINGS_TEXT)
@@ -53,8 +54,12 @@ def change_settings(
         errors = [((*location, "settings", *problem.path), problem.reason) for problem in error.problems]
         raise ApiProblem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors) from None
     old = decode_settings(stored)
-    fields = [f"settings.{name}" for name, value in sorted(changes.items()) if old.get(name) != value]
-    return merged, fields or (["settings"] if (merged or "") != stored else [])
+    fields: FieldChanges = {
+        f"settings.{name}": None if SECRET_MARK + name in changes else (old.get(name), value)
+        for name, value in sorted(changes.items())
+        if old.get(name) != value
+    }
+    return merged, fields or ({"settings": None} if (merged or "") != stored else {})
 
 
 def require_dialog_tracking(config: Config, location: FieldPath) -> None:

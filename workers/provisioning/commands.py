@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from heapq import nsmallest
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.provisioning.confirmation import CommittedChange
-from workers.provisioning.csv_import import CsvImport
+from workers.provisioning.csv_import import CsvImport, Progress, TerminalProgressLine, describe_first_edits
+from workers.provisioning.edits import identify_shell_user
 from workers.provisioning.route_csv import RouteImport
-from workers.provisioning.store import AccountEdit, ChangedRecords
+from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.setup import filter_writable_database_urls
-from workers.storage.subscribers import SubscriberWriteResult
 
-RECORDS_PER_MESSAGE: Final = 2_000  # a message must fit into a line of the control socket
-_MAX_RECORDS_CONFIRMED: Final = 50
 _MAX_ROUTES_CONFIRMED: Final = 5
-_MAX_EDITS_SHOWN: Final = 20
 DRY_RUN_TEXT: Final = "Nothing was changed, because this is a dry run."
 
 # Returns the JSON-RPC response, or None if the server is not running.
@@ -31,22 +27,26 @@ CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
 
 
 def import_csv(
-    config: Config, send: CommandSender, file: TableFile, parse: Callable[[TableFile], CsvImport], is_dry_run: bool
+    config: Config,
+    send: CommandSender,
+    file: TableFile,
+    parse: Callable[[TableFile, Progress], CsvImport],
+    is_dry_run: bool,
 ) -> None:
     """Import a file into every database, or print what that would change."""
     with naming_file(file):
-        records = parse(file)
+        records = parse(file, TerminalProgressLine())
     for warning in records.warnings():
         warn(warning)
     committed: list[CommittedChange] = []
     try:
         for url in filter_writable_database_urls(config.storage.sql_urls):
-            changes = ChangedRecords()
+            changes = ChangedRecords(author=identify_shell_user())
             with _naming_database(config, url) as database:
                 counts = records.write_to_database(url, changes, is_dry_run)
-            print(f"{database}: {', '.join(f'{counts[item]} {item.value}' for item in SubscriberWriteResult)}.")
+            print(f"{database}: {', '.join(f'{count} {outcome}' for outcome, count in counts.items())}.")
             if is_dry_run:
-                print(*_describe_edits(changes.edits), DRY_RUN_TEXT, sep="\n")
+                print(*(f"  {line}" for line in describe_first_edits(changes.edits)), DRY_RUN_TEXT, sep="\n")
                 return
             committed.append(CommittedChange.from_changes(changes))
     finally:
@@ -54,24 +54,10 @@ def import_csv(
             _apply_import(config, send, committed[0])
 
 
-def _describe_edits(edits: Collection[AccountEdit]) -> Iterator[str]:
-    """Yield a line for each of the first edits. Changes come before additions, because they can do more harm."""
-    for edit in nsmallest(_MAX_EDITS_SHOWN, edits, key=lambda each: (each.action.startswith("add"), each)):
-        yield f"  {edit.action} {edit.id}" + (f": {', '.join(edit.fields)}" if edit.fields else "")
-    if len(edits) > _MAX_EDITS_SHOWN:
-        yield f"  and {len(edits) - _MAX_EDITS_SHOWN:,} more"
-
-
 def _apply_import(config: Config, send: CommandSender, change: CommittedChange) -> None:
-    """Have this node's server apply all of an import, and the peers confirm a sample of it.
-
-    Rows are replicated in no particular order, so a sample shows whether a large import has arrived.
-    """
-    portions = (each.model_copy(update={"is_bulk": True}) for each in change.split(RECORDS_PER_MESSAGE))
-    lists = {name: value[:_MAX_RECORDS_CONFIRMED] for name, value in change if isinstance(value, list)}
-    sample = change.model_copy(update=lists | {"edits": []})
+    """Have this node's server apply all of an import, and the peers confirm a sample of it."""
     is_clustered = config.cluster.is_clustering_enabled
-    for portion in chain(portions, [sample] if is_clustered and change.edits else []):
+    for portion in change.split_import(is_clustered):
         if (response := send(config, APPLY_PROVISIONING_METHOD, portion.model_dump())) is None:
             if is_clustered:
                 warn("not yet in effect on the other nodes, because this node's server is not running")
@@ -100,15 +86,15 @@ def import_routes(config: Config, send: CommandSender, file: TableFile, group: i
 
 def write_table(config: Config, send: CommandSender, write: Callable[[str, ChangedRecords], object]) -> None:
     """Call `write` with each database's URL, and have the servers load its table, even if a later database fails."""
-    changes, is_stored = ChangedRecords(), False
+    changes, is_stored = ChangedRecords(author=identify_shell_user()), False
     try:
         for url in filter_writable_database_urls(config.storage.sql_urls):
             with _naming_database(config, url):
                 write(url, changes)
             is_stored = True
     finally:
-        record_ids = [*islice(changes.record_ids, _MAX_ROUTES_CONFIRMED)]
-        sample = CommittedChange(table=changes.table, record_ids=record_ids, edits=sorted(changes.edits))
+        changes.record_ids = {*islice(changes.record_ids, _MAX_ROUTES_CONFIRMED)}
+        sample = CommittedChange.from_changes(changes)
         response = send(config, APPLY_PROVISIONING_METHOD, sample.model_dump()) if is_stored else {}
         if response is None and config.cluster.is_clustering_enabled:
             warn("not yet in effect on the other nodes, because this node's server is not running")

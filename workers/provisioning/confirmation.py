@@ -11,8 +11,9 @@ from pydantic import BaseModel
 from sqlalchemy import Connection
 
 from proxy.storage import schema
+from workers.provisioning.edits import MAX_EDITS_LOGGED_WITH_VALUES, Edit
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
-from workers.provisioning.store import AccountEdit, ChangedRecords
+from workers.provisioning.store import ChangedRecords
 from workers.provisioning.tenant_store import TenantStore
 from workers.provisioning.user_stores import AliasStore
 from workers.settings.sections import Config
@@ -23,6 +24,7 @@ from workers.storage.query_handlers import read_user_flags
 from workers.storage.rate_decks import list_revisions
 from workers.storage.trunk_rows import read_trunk_lists
 
+RECORDS_PER_MESSAGE: Final = 1_000  # a message must fit into a line of the control socket
 _RECORDS_PER_PORTION: Final = 50  # a portion must fit into a message between nodes
 _CREDENTIAL_COLUMNS: Final = ("password", "ha1", "ha1_sha256")
 
@@ -45,7 +47,8 @@ class CommittedChange(BaseModel):
     revoked: list[_Address] = []
     to_hang_up: list[_Address] = []
     tenants: list[str] = []
-    edits: list[AccountEdit] = []  # only for the node that audits them
+    edits: list[Edit] = []  # this and the next: only for the node that audits them
+    erased: list[_Address] = []
     table: str = ""
     record_ids: list[str] = []  # in that table
     checksum: str = ""  # this and the next: of the records in the database that was written
@@ -54,7 +57,8 @@ class CommittedChange(BaseModel):
 
     @classmethod
     def from_changes(cls, changes: ChangedRecords) -> CommittedChange:
-        """Return all changes in one object."""
+        """Return all changes in one object. Many edits lose their values, which would flood the log."""
+        has_values = len(changes.edits) <= MAX_EDITS_LOGGED_WITH_VALUES
         return cls(
             changed=sorted(changes.changed_users_and_aliases),
             removed=sorted(changes.removed_users),
@@ -62,7 +66,8 @@ class CommittedChange(BaseModel):
             revoked=sorted(changes.revoked_addresses),
             to_hang_up=sorted(changes.addresses_to_hang_up),
             tenants=sorted(changes.tenants),
-            edits=sorted(changes.edits),
+            edits=sorted(changes.edits if has_values else map(Edit.without_values, changes.edits)),
+            erased=sorted(changes.erased_users),
             table=changes.table,
             record_ids=sorted(changes.record_ids) if changes.table else [],
         )
@@ -71,7 +76,7 @@ class CommittedChange(BaseModel):
         """Return the changes in the form in which a server applies them."""
         addresses = map(set, (self.changed, self.removed, self.released, self.revoked, self.to_hang_up))
         changed, removed, released, revoked, to_hang_up = addresses
-        others = self.table, set(self.record_ids), set(self.tenants), set(self.edits)
+        others = self.table, set(self.record_ids), set(self.tenants), set(self.edits), set(self.erased)
         return ChangedRecords(changed, removed, released, revoked, to_hang_up, *others)
 
     def split(self, size: int = _RECORDS_PER_PORTION) -> Iterator[CommittedChange]:
@@ -79,11 +84,24 @@ class CommittedChange(BaseModel):
         first = "changed", "removed", "tenants", "record_ids", "edits"
         second = "released", "revoked"
         is_small = all(len(getattr(self, name)) <= size for name in first)
-        for names in (*([first + second] if is_small else [first, second]), ("to_hang_up",)):
+        for names in (*([first + second] if is_small else [first, second]), ("to_hang_up", "erased")):
             lists = {name: getattr(self, name) for name in names}
             for start in range(0, max(map(len, lists.values())), size):
                 fields = {name: items[start : start + size] for name, items in lists.items()}
                 yield CommittedChange(**fields, table=self.table if fields.get("record_ids") else "")
+
+    def split_import(self, is_clustered: bool) -> Iterator[CommittedChange]:
+        """Yield the portions in which this node applies all of an import, and then a sample that the peers confirm.
+
+        Rows are replicated in no particular order, so a sample shows whether a large import has arrived.
+        """
+        edited = {edit.id for edit in self.edits}
+        change = self.model_copy(update={"changed": [each for each in self.changed if "@".join(each) in edited]})
+        for portion in change.split(RECORDS_PER_MESSAGE):
+            yield portion.model_copy(update={"is_bulk": True})
+        if is_clustered and self.edits:
+            lists = {name: value[:_RECORDS_PER_PORTION] for name, value in change if isinstance(value, list)}
+            yield change.model_copy(update=lists | {"edits": []})
 
     def compute_checksums(self, connection: Connection, config: Config) -> Checksums:
         """Return the checksums of the changed records in a database."""

@@ -1,4 +1,16 @@
-"""The shared parts of the CSV imports: addresses, errors by line, warnings and progress."""
+"""The shared parts of the imports of tenants, users and aliases: addresses, errors by line, warnings and progress.
+
+The command line and the console take the same steps, of which none prints anything:
+
+    records = UserImport(TableFile(data, name), config, tenant="acme.example")  # or AliasImport; raises SipherdError
+    warnings = records.warnings()
+    write, changes = records.build_request(), ChangedRecords(author=operator)
+    write_records(connection, config, write, changes)  # for a preview, roll back afterwards
+    counts = count_outcomes(write, changes)
+
+The text of the SipherdError has a line for each error. `describe_problem` turns an ApiProblem of the write into such a
+line, and `describe_first_edits` lists what changes. `ClusterProvisioner.apply_import` puts the import into effect.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +19,10 @@ import sys
 import time
 import unicodedata
 from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from heapq import nsmallest
 from typing import Final
 
 from sqlalchemy import Connection, select
@@ -20,6 +33,7 @@ from proxy.storage import schema
 from workers.provisioning.account_names import read_existing_name, remove_spaces
 from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.damaged_cells import check_name, without_null
+from workers.provisioning.edits import Edit
 from workers.provisioning.models import HOST_REGEX
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.spreadsheet import TableReader, TableRow
@@ -35,16 +49,29 @@ from workers.storage.setup import (
 )
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
-    SubscriberWriteResult,
 )
 
 _MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
+_MAX_EDITS_SHOWN: Final = 20
 _PROGRESS_INTERVAL_S: Final = 0.1
 
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 
 
-class TerminalProgressLine:
+class Progress:
+    """Receives the progress of an import, and ignores it."""
+
+    def show(self, activity: str, completed: int, total: int) -> None:
+        """Report how much of an activity is done."""
+
+    def clear(self) -> None:
+        """Report the end of an activity."""
+
+
+NO_PROGRESS: Final = Progress()
+
+
+class TerminalProgressLine(Progress):
     """A progress line on standard error, shown only if that is a terminal."""
 
     def __init__(self) -> None:
@@ -95,7 +122,7 @@ class RowErrors:
             raise SipherdError("\n".join(self._messages + more))
 
 
-def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None], progress: TerminalProgressLine) -> None:
+def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None], progress: Progress) -> None:
     """Call `parse_row` for each row, and then raise one SipherdError that lists its errors by line."""
     errors = RowErrors()
     try:
@@ -114,14 +141,15 @@ def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None], progre
 
 class CsvImport(ABC):
     """An import from a CSV file. The constructor parses and validates all rows, and raises SipherdError if any is
-    invalid. `write_to_database` then stores them in a database.
+    invalid. With a `tenant`, bare names belong to that domain, and a row of another domain is invalid.
     """
 
     record_kind: str  # in the plural
 
-    def __init__(self, sheet: TableReader, config: Config) -> None:
+    def __init__(self, sheet: TableReader, config: Config, progress: Progress, tenant: str = "") -> None:
         self._csv_sheet = sheet
-        self._config, self._progress = config, TerminalProgressLine()
+        self._config, self._progress = config, progress
+        self._tenant = normalize_domain_text(tenant)
         self._configured_domains = subscribers.local_domains(config)
         url = find_readable_database_url(config.storage.sql_urls)
         self._served_domains = subscribers.read_served_domains(config, url)
@@ -129,7 +157,8 @@ class CsvImport(ABC):
         # the lines that each warning applies to
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_address: dict[UserAddress, int] = {}
-        run_in_db_transaction(url, self._read_domainless_users)
+        if not tenant:
+            run_in_db_transaction(url, self._read_domainless_users)
         parse_rows(sheet, self._parse_row, self._progress)
 
     def warnings(self) -> list[str]:
@@ -150,31 +179,29 @@ class CsvImport(ABC):
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    def write_to_database(
-        self, url: str, changes: ChangedRecords, is_dry_run: bool = False
-    ) -> Counter[SubscriberWriteResult]:
+    def build_request(self) -> WriteRequest:
+        """Return the write of all rows. It accepts domains that are not served, because `warnings` names them."""
+        write = self._build_request()
+        write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
+        write.checks_domains = False
+        return write
+
+    def write_to_database(self, url: str, changes: ChangedRecords, is_dry_run: bool = False) -> dict[str, int]:
         """Write all records in one transaction, add those that have changed to `changes`, and count the outcomes.
 
         If a record is rejected, raise a SipherdError with its line number. A dry run rolls the transaction back.
         """
-        write = self._build_request()
-        write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
+        write = self.build_request()
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-                added = write_records(connection, self._config, write, changes).created
+                write_records(connection, self._config, write, changes)
                 if is_dry_run:
                     connection.rollback()
         except ApiProblem as problem:
-            line, _, field = problem.errors[0][0].partition(".")
-            prefix = "".join(f"{each}: " for each in (line, field) if each.startswith(("line", "settings")))
-            raise SipherdError(prefix + problem.errors[0][1]) from None
+            raise SipherdError(describe_problem(problem)) from None
         finally:
             self._progress.clear()
-        edited = {edit.id for edit in changes.edits}
-        changes.changed_users_and_aliases = {x for x in changes.changed_users_and_aliases if "@".join(x) in edited}
-        changed = sum(entry.id in edited for entry in write.records_to_put) - added
-        counts = added, changed, len(write.records_to_put) - added - changed
-        return Counter(dict(zip(SubscriberWriteResult, counts, strict=True)))
+        return count_outcomes(write, changes)
 
     @abstractmethod
     def _build_request(self) -> WriteRequest:
@@ -227,8 +254,8 @@ class CsvImport(ABC):
         if at_sign and (not domain or normalize_domain_text(own_domain) == normalize_domain_text(domain)):
             name, domain = local_part, own_domain
         if not domain:
-            domain = default_domain or self._configured_domains[0]
-            if domain_column in record.cells:
+            domain = default_domain or self._tenant or self._configured_domains[0]
+            if domain_column in record.cells and not self._tenant:
                 self._add_warning(f"the domain is empty, so {domain} is used", record)
         if not _HOST_PATTERN.fullmatch(domain):
             raise SipherdError("the domain is not a host name such as example.com")
@@ -237,10 +264,13 @@ class CsvImport(ABC):
         if max(len(name), len(domain)) > MAX_NAME_CHARS:
             raise SipherdError(f"the {column} or domain is too long: {MAX_NAME_CHARS} characters fit")
         try:
-            return subscribers.parse_user_at_domain(f"{name}@{domain}", self._configured_domains)
+            address = subscribers.parse_user_at_domain(f"{name}@{domain}", self._configured_domains)
         except SipherdError:
             reason = f"the {column} contains a space, quote or control character"
             raise SipherdError(reason) from None
+        if self._tenant and address[1] != self._tenant:
+            raise SipherdError(f"the {column} is not in the domain {self._tenant}")
+        return address
 
     def _warn_of_unusual_characters(self, record: TableRow, column: str) -> None:
         if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
@@ -251,6 +281,35 @@ class CsvImport(ABC):
     def _add_warning(self, text: str, record: TableRow) -> None:
         if text:
             self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)
+
+
+def count_outcomes(write: WriteRequest, changes: ChangedRecords) -> dict[str, int]:
+    """Return how many rows of a written import were "added", "changed" and "unchanged"."""
+    verbs_by_id = defaultdict(set)
+    for edit in changes.edits:
+        verbs_by_id[edit.id].add(edit.action.partition(" ")[0])
+    outcomes = Counter(
+        "unchanged" if verbs is None else "added" if verbs == {"add"} else "changed"
+        for verbs in (verbs_by_id.get(entry.id) for entry in write.records_to_put)
+    )
+    return {outcome: outcomes[outcome] for outcome in ("added", "changed", "unchanged")}
+
+
+def describe_first_edits(edits: Collection[Edit]) -> Iterator[str]:
+    """Yield a line for each of the first edits. Changes come before additions, because they can do more harm."""
+    for edit in nsmallest(_MAX_EDITS_SHOWN, edits, key=lambda each: (each.action.startswith("add"), each)):
+        yield f"{edit.action} {edit.id}" + (f": {', '.join(edit.fields)}" if edit.fields else "")
+    if len(edits) > _MAX_EDITS_SHOWN:
+        yield f"and {len(edits) - _MAX_EDITS_SHOWN:,} more"
+
+
+def describe_problem(problem: ApiProblem) -> str:
+    """Return why the write of an import has rejected a row, with the row's line."""
+    if not problem.errors:
+        return str(problem)
+    location, reason = problem.errors[0]
+    line, _, field = location.partition(".")
+    return "".join(f"{each}: " for each in (line, field) if each.startswith(("line", "settings"))) + reason
 
 
 def normalize_domain_text(domain: str) -> str:

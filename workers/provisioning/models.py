@@ -130,7 +130,7 @@ class User(RequestBody):
     """End the user's current calls, except for emergency calls. Needs `[dialog] enabled`."""
 
     force: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
-    """Keep the name as it is written, and accept a public number of another tenant, whose calls then reach neither."""
+    """Keep the name as it is written, and accept a domain that is not served or another tenant's public number."""
 
 
 class Tenant(RequestBody):
@@ -162,7 +162,7 @@ class Alias(RequestBody):
     """Take the alias from the user who has it. Otherwise that is a conflict."""
 
     force: bool = Field(default_factory=bool, json_schema_extra={"writeOnly": True})
-    """Keep the name as it is written, and accept a public number of another tenant, whose calls then reach neither."""
+    """Keep the name as it is written, and accept a domain that is not served or another tenant's public number."""
 
 
 class Domain(RequestBody):

@@ -5,14 +5,17 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from heapq import nsmallest
 from typing import Any, Final
 
 from pydantic import ValidationError
 from sqlalchemy import select
 
 from proxy.errors import SipherdError
+from workers.provisioning.changes import recording_edits
 from workers.provisioning.csv_import import TerminalProgressLine, parse_rows
 from workers.provisioning.damaged_cells import check_name, is_reformatted_number, without_null
+from workers.provisioning.edits import Edit, encode_values
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, MAX_RULES_PER_ROUTE, Route, Rule
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error
 from workers.provisioning.spreadsheet import TableReader, TableRow
@@ -35,6 +38,7 @@ _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,9}")
 _MAX_PREFIX_CHARS: Final = 62
 _MAX_GROUP: Final = 999_999_999
 _ROUTES_PER_STEP: Final = 2_000
+_MAX_LOGGED_ROUTES: Final = 1_000  # the change log only counts the other changes of an import
 
 
 class RouteImport:
@@ -63,7 +67,8 @@ class RouteImport:
         ]
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-                counts = self._replace_routes(RouteStore(connection, self._config, changes), entries)
+                with recording_edits(connection, changes):
+                    counts = self._replace_routes(RouteStore(connection, self._config, changes), entries)
                 changes.table = RouteStore.table_name
                 if is_dry_run:
                     connection.rollback()
@@ -76,6 +81,9 @@ class RouteImport:
     def _replace_routes(self, store: RouteStore, entries: Sequence[ApiWriteOperation[Route]]) -> Counter[str]:
         stored_ids = store.list_ids_in_group(self._group)
         removed = stored_ids - {entry.id for entry in entries}
+        edits = store.changed_records.edits
+        for record_id in nsmallest(_MAX_LOGGED_ROUTES, removed):
+            store.note_edit(record_id, None)
         store.delete_routes(removed)
         counts = Counter(added=0, changed=0, unchanged=0, removed=len(removed))
         store.changed_records.record_ids.update(removed)
@@ -84,14 +92,19 @@ class RouteImport:
             step = entries[start : start + _ROUTES_PER_STEP]
             different = [entry for entry in step if not store.has_same_rows(entry)]
             changed = [entry.id for entry in different if entry.id in stored_ids]
+            for entry in different[: _MAX_LOGGED_ROUTES - len(edits)]:
+                store.note_edit(entry.id, entry)
             store.delete_routes(changed)  # an UPDATE would cost a round trip for each row
-            store.put(different)
+            store.write_rows(different)
             store.connection.execute(select(1))
             counts.update(
                 added=len(different) - len(changed), changed=len(changed), unchanged=len(step) - len(different)
             )
             store.changed_records.record_ids.update(entry.id for entry in different)
             self._progress.show("Writing routes", start + len(step), len(entries))
+        if edits:
+            values = encode_values({outcome: (None, count) for outcome, count in counts.items()})
+            edits.add(Edit("import routes", str(self._group), store.kind, values=values))
         return counts
 
     def _describe(self, problem: ApiProblem) -> str:

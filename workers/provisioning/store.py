@@ -9,6 +9,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from sqlalchemy import Connection
 
+from workers.provisioning.edits import UNKNOWN_AUTHOR, Author, Edit
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import FieldPath
 from workers.settings.sections import Config
@@ -39,14 +40,6 @@ class RecordPage(NamedTuple):
     next: str | None
 
 
-class AccountEdit(NamedTuple):
-    """A change of a tenant, user or alias, for the audit log. It has no values, because they may be secret."""
-
-    action: str  # such as "add user"
-    id: str
-    fields: tuple[str, ...] = ()
-
-
 @dataclass
 class ChangedRecords:
     """The records that a write has changed, so that the running server can update its caches."""
@@ -61,7 +54,9 @@ class ChangedRecords:
     table: str = ""  # a table that the server keeps in memory as a whole
     record_ids: set[str] = field(default_factory=set)  # those that an API request has named
     tenants: set[str] = field(default_factory=set)  # their domains
-    edits: set[AccountEdit] = field(default_factory=set)  # empty if all accounts were as requested already
+    edits: set[Edit] = field(default_factory=set)  # empty if all records were as requested already
+    erased_users: set[tuple[str, str]] = field(default_factory=set)  # their history must be erased too
+    author: Author = UNKNOWN_AUTHOR  # for the change log; a writer must set it
 
 
 class ProvisioningRecordStore(ABC, Generic[BodyT]):
@@ -74,6 +69,8 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
     table_name: ClassVar[str]
     check_settings: SettingsCheck | None = None  # None if the policy declares no settings
     on_progress: ProgressCallback | None = None
+    checks_domains = True
+    now_ms = 0  # the time of a write
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:
         self.connection = connection

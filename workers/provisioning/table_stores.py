@@ -25,6 +25,7 @@ from proxy.registrar.domains import normalize_domain
 from proxy.shm.database_table_cache import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
+from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, build_edit, compare_records
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
 from workers.provisioning.prefix_search import build_prefix_query
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
@@ -56,6 +57,8 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
     or `dr_rules`. One API record may consist of several rows.
     """
 
+    kind: ClassVar[str]  # in the change log
+    account_prefix: ClassVar[str | None] = None  # makes a record's id its account there; None if it has no account
     primary_key_column: ClassVar[str] = "id"
     # a column that Kamailio's table of this name lacks
     column_missing_in_kamailio: ClassVar[str] = ""
@@ -130,6 +133,22 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         """Create or replace API records and return how many were new. Existing rows are updated in
         place, so they keep their row ids and any columns that the API does not know.
         """
+        for entry in entries:
+            self.note_edit(entry.id, entry)
+        return self.write_rows(entries)
+
+    def note_edit(self, record_id: str, entry: ApiWriteOperation[BodyT] | None) -> None:
+        """Note how a write, or with None a deletion, is about to change a record."""
+        old = self.get(record_id)
+        new = None if entry is None else self.rows_to_record(self.record_to_rows(entry))
+        fields = compare_records(old, new)
+        if fields or (old is None) != (new is None):
+            verb = "add" if old is None else "remove" if new is None else "change"
+            account = "" if self.account_prefix is None else self.account_prefix + record_id
+            self.changed_records.edits.add(build_edit(verb, self.kind, record_id, account, fields))
+
+    def write_rows(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> int:
+        """Store records like `put`, but note no edits."""
         created_count = sum(not self.load_record(entry.id) for entry in entries)
         changed: list[tuple[Row, Row]] = []
         surplus_rows: list[Row] = []
@@ -157,6 +176,7 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
         `error_field_path` is the id's position in a batch request, for error messages.
         """
         exists = self.load_record(record_id)
+        self.note_edit(record_id, None)
         self._delete_rows(self.pop_cached_rows_by_record_id(record_id))
         self.changed_records.table = self.table_name
         return exists
@@ -200,7 +220,8 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
 class DomainStore(SqlTableRepository[Domain]):
     """Reads and writes SIP domains in the database table `domain`."""
 
-    table_name = "domain"
+    table_name = kind = "domain"
+    account_prefix = ""
     columns_copied_to_shared_memory = DOMAIN_COLUMNS
 
     @staticmethod
@@ -231,6 +252,7 @@ class AddressStore(SqlTableRepository[AddressGroup]):
     """Reads and writes groups of trusted addresses in the database table `address`."""
 
     table_name = "address"
+    kind = "address group"
     column_missing_in_kamailio = "ip"
     columns_copied_to_shared_memory = ADDRESS_COLUMNS
 
@@ -282,6 +304,8 @@ class GatewayStore(SqlTableRepository[Gateway]):
     """Reads and writes gateways in the database table `dr_gateways`."""
 
     table_name = "dr_gateways"
+    kind = "gateway"
+    account_prefix = GATEWAY_ACCOUNT_PREFIX
     column_missing_in_kamailio = "state"
 
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
@@ -352,6 +376,7 @@ class RouteStore(SqlTableRepository[Route]):
     """Reads and writes routes in the database table `dr_rules`, where one row can belong to several routing groups."""
 
     table_name = "dr_rules"
+    kind = "route"
     column_missing_in_kamailio = "sort_alg"
     primary_key_column = "ruleid"
     _search_count = 0

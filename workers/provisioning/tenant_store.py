@@ -12,10 +12,11 @@ from proxy.features.auth.user_settings import decode_settings
 from proxy.registrar.domains import Domains
 from proxy.storage import schema
 from workers.provisioning.account_fields import change_settings, parse_public_number, require_dialog_tracking
+from workers.provisioning.edits import FieldChanges, build_edit, compare_records
 from workers.provisioning.models import Domain, Tenant
 from workers.provisioning.problems import FieldPath, make_http_409_error
 from workers.provisioning.public_numbers import describe_taken_main_number
-from workers.provisioning.store import AccountEdit, ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
+from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStore, RecordJson, RecordPage
 from workers.provisioning.table_stores import DomainStore
 from workers.storage.aliases import UserAddress, address_in_row, has_table
 from workers.storage.directory_rows import parse_tenant, read_domain, settings_text
@@ -79,7 +80,8 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
         if users := self._list_users(record_id):
             raise make_http_409_error(error_field_path, f"{record_id} still has users, such as {'@'.join(users[0])}")
         self.connection.execute(delete(_table).where(_table.c.id == row["id"]))
-        self.changed_records.edits.add(AccountEdit("remove tenant", record_id))
+        fields = compare_records(_describe_columns(row), None)
+        self.changed_records.edits.add(build_edit("remove", "tenant", record_id, record_id, fields))
         return True
 
     def _write(self, entry: ApiWriteOperation[Tenant]) -> bool:
@@ -91,7 +93,7 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
         elif values:
             self.connection.execute(update(_table).where(_table.c.id == bindparam("row")), {"row": row["id"], **values})
         if row is None or values:
-            changes.edits.add(AccountEdit("add tenant" if row is None else "change tenant", entry.id, tuple(fields)))
+            changes.edits.add(build_edit("add" if row is None else "change", "tenant", entry.id, entry.id, fields))
         changes.tenants.add(entry.id)
         if entry.body.suspended:
             changes.released_addresses.update(self._list_addresses(entry.id))
@@ -102,8 +104,8 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
 
     def _compute_changes(
         self, entry: ApiWriteOperation[Tenant], row: Mapping[Any, Any]
-    ) -> tuple[dict[str, Any], list[str]]:
-        """Return the columns that change, and the names of their fields."""
+    ) -> tuple[dict[str, Any], FieldChanges]:
+        """Return the columns that change, and their fields for the change log."""
         body, location = entry.body, entry.location_in_batch
         given = {
             "name": body.name or None,
@@ -115,13 +117,13 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
             for name, value in given.items()
             if name in body.model_fields_set and value != (row.get(name) or None)
         }
-        fields = [*values]
+        fields = compare_records(_describe_columns(row), _describe_columns({**row, **values}))
         if body.settings:
             stored = settings_text(row.get("settings"))
             number = {**row, **values}.get("number") or ""
             settings, changed = change_settings(self.check_settings, stored, body.settings, "", number, location)
             values |= {"settings": settings} if changed else {}
-            fields += changed
+            fields |= changed
         return values, fields
 
     def _serve_domains(self, served: Domains, entries: list[ApiWriteOperation[Tenant]]) -> None:
@@ -144,6 +146,11 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
         query = select(aliases).where(domain_sql_condition(aliases.c.domain, domain))
         rows = self.connection.execute(query).mappings().all() if has_table(self.connection, aliases) else []
         return [*self._list_users(domain), *(address_in_row(row, "alias_") for row in rows)]
+
+
+def _describe_columns(row: Mapping[Any, Any]) -> RecordJson:
+    """Return a row's fields for the change log, without the settings, which may be secret."""
+    return {"name": row.get("name"), "number": row.get("number"), "suspended": row.get("suspended") in (1, "1")}
 
 
 def _render(row: RowMapping) -> RecordJson:

@@ -22,8 +22,7 @@ from workers.provisioning.trusted_overlap import find_trusted_overlap
 from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.storage.aliases import aliases_of
 from workers.storage.directory_rows import settings_text
-from workers.storage.setup import find_readable_database_url
-from workers.storage.subscribers import UNSERVED_DOMAIN_REMEDY, find_user, lock_user, read_served_domains
+from workers.storage.subscribers import find_user, lock_user
 from workers.storage.trunk_rows import TRUNK_COLUMNS
 
 _ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup", b"find_user")
@@ -92,8 +91,6 @@ class UserAccount(AccountCommands):
 
     def add(self, password: str | None, is_pbx: bool, is_forced: bool, **fields: str) -> None:
         """Create the user, with None as one without a password. An existing one must have this password already."""
-        if not is_forced:
-            self._require_served_domain(self.id)
 
         def check(changes: ChangedRecords) -> None:
             if any(edit.action == "change user" and "password" in edit.fields for edit in changes.edits):
@@ -195,8 +192,6 @@ class UserAccount(AccountCommands):
         name = alias.rpartition("@")[0]
         if name.endswith("*") and name[:-1].removeprefix("+").isdigit() and not is_number_block(name):
             raise SipherdError(f"{name} is too short for a number block: give the country code and the area code")
-        if not is_forced and "@" in number:
-            self._require_served_domain(alias)
         entry = ApiWriteOperation(alias, Alias.model_construct(None, user=self.id, force=is_forced))
         self._change(lambda _: WriteRequest(AliasStore, [entry]))
         (alias,) = self._written_ids
@@ -235,11 +230,3 @@ class UserAccount(AccountCommands):
             )
         except ValueError:
             raise SipherdError(f"{number!r} is not a number: write it with + and the country code") from None
-
-    def _require_served_domain(self, address: str) -> None:
-        domain = address.rpartition("@")[2]
-        url = find_readable_database_url(self._config.storage.sql_urls)
-        if not read_served_domains(self._config, url).is_local_host(domain.encode()):
-            raise SipherdError(
-                f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or add --force"
-            )

@@ -5,7 +5,7 @@ searching and sorting are done in SQL instead of in memory.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 from pydantic import Field
@@ -26,15 +26,15 @@ from proxy.errors import SipherdError
 from proxy.features.auth.directory_records import TenantRecord, is_public_number
 from proxy.features.auth.user_queries import USER_FLAGS
 from proxy.features.auth.user_settings import decode_settings
-from proxy.registrar.domains import normalize_domain
+from proxy.registrar.domains import Domains, normalize_domain
 from proxy.storage import schema
 from workers.provisioning.account_fields import change_settings, parse_public_number, require_dialog_tracking
 from workers.provisioning.account_names import read_existing_name, read_new_name, remove_spaces
+from workers.provisioning.edits import FieldChanges, build_edit, compare_records
 from workers.provisioning.models import Alias, User
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.public_numbers import TAKEN_NUMBER_REMEDY, find_taken_number
 from workers.provisioning.store import (
-    AccountEdit,
     ApiWriteOperation,
     BodyT,
     ChangedRecords,
@@ -63,7 +63,12 @@ from workers.storage.query_handlers import (
     read_user_flags,
 )
 from workers.storage.row_writer import split_into_write_chunks
-from workers.storage.subscribers import InvalidSubscriberError, SubscriberUpdate, SubscriberWriteResult
+from workers.storage.subscribers import (
+    UNSERVED_DOMAIN_REMEDY,
+    InvalidSubscriberError,
+    SubscriberUpdate,
+    SubscriberWriteResult,
+)
 from workers.storage.trunk_rows import TRUNK_COLUMNS, TrunkConflict, read_trunk_lists, require_unique_addresses
 
 DIGEST_ALGORITHM_BY_COLUMN: Final = {"ha1": "MD5", "ha1_sha256": "SHA-256", "ha1_sha512t256": "SHA-512-256"}
@@ -72,6 +77,7 @@ _subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c
 _SQL_TYPE_BY_COLUMN: Final = {"display_name": "VARCHAR(64)", "public_number": "VARCHAR(64)"} | dict.fromkeys(
     USER_FLAGS, "SMALLINT"
 )
+_PLAIN_COLUMNS: Final = (*_SQL_TYPE_BY_COLUMN, *TRUNK_COLUMNS)
 _SELECT_ALIAS: Final = select(schema.dbaliases_table).where(
     _dbaliases_table_columns.alias_username == bindparam("name"),
     build_domain_condition(_dbaliases_table_columns.alias_domain),
@@ -107,6 +113,13 @@ def _split_user_id(record_id: str) -> tuple[str, str]:
 
 def _format_user_id(name: str, domain: str) -> str:
     return f"{name}@{normalize_domain(domain.encode()).decode()}"
+
+
+def _describe_column(column: str, value: Any) -> Any:
+    """Return the value of one of `_PLAIN_COLUMNS` for the change log."""
+    if column in USER_FLAGS:
+        return read_user_flags({column: value})[column]
+    return column_text(value).split() if column in TRUNK_COLUMNS else column_text(value) or None
 
 
 def _read_page(
@@ -191,6 +204,23 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
             self._tenant_by_domain[domain] = read_tenant(self.connection, domain)
         return self._tenant_by_domain[domain]
 
+    def _note_alias_edit(self, verb: str, alias: str, owner: str) -> None:
+        """Note that a user gets or loses an alias. A move is one of each, so that no entry names another user."""
+        owners = (None, owner) if verb == "add" else (owner, None)
+        self.changed_records.edits.add(build_edit(verb, "alias", alias, owner, {"user": owners}))
+
+    def _require_served_domain(self, entry: ApiWriteOperation[Any]) -> None:
+        """Raise ApiProblem for a new record in a domain that is not served, because no request would reach it."""
+        if self.checks_domains and not entry.body.force:
+            domain = _split_user_id(entry.id)[1]
+            if not self._served_domains.is_local_host(domain.encode()):
+                reason = f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or force it"
+                raise make_http_409_error((*entry.location_in_batch, "id"), reason)
+
+    @cached_property
+    def _served_domains(self) -> Domains:
+        return subscribers.list_served_domains(self.connection, self.config)
+
     def _reject_other_notation(self, record_id: str, location: FieldPath) -> None:
         """Raise ApiProblem if a missing id stands for another. Deleting that would be unsafe to repeat."""
         if (record := self.find(record_id)) is not None:
@@ -235,6 +265,8 @@ class UserStore(_NamedRecordStore[User]):
             entry = next(each for each in entries if _split_user_id(each.id) == error.user)
             raise make_http_409_error((*entry.location_in_batch, "addresses"), str(error)) from None
         added = [each for each, result in zip(entries, outcomes, strict=True) if result == SubscriberWriteResult.ADDED]
+        for entry in added:
+            self._require_served_domain(entry)
         _reject_taken_numbers(self.connection, added)
         self._add_numbers(entries)
         self._note_effects(entries)
@@ -245,8 +277,10 @@ class UserStore(_NamedRecordStore[User]):
         entry = entries[index]
         user, location, is_new = _split_user_id(entry.id), entry.location_in_batch, row["id"] is None
         values = self._compute_columns(entry, row)
-        fields = ["password"] if any(credentials.values()) or (credentials and not is_new) else []
-        fields += [column.removeprefix("public_") for column in values]
+        fields: FieldChanges = {"password": None} if any(credentials.values()) or (credentials and not is_new) else {}
+        for name, value in values.items():
+            old_value = None if is_new else _describe_column(name, row.get(name))
+            fields[name.removeprefix("public_")] = old_value, _describe_column(name, value)
         if entry.body.settings:
             stored, inherited = settings_text(row.get("settings")), self._get_tenant(user[1]).settings
             number = self._find_public_number(user, {**row, **values})
@@ -254,7 +288,7 @@ class UserStore(_NamedRecordStore[User]):
                 self.check_settings, stored, entry.body.settings, inherited, number, location
             )
             values |= {"settings": settings} if changed else {}
-            fields += changed
+            fields |= changed
         if column := next((each for each in values if each not in row), None):
             reason = subscribers.describe_missing_column(column, _SQL_TYPE_BY_COLUMN.get(column, "TEXT"))
             raise make_http_409_error((*location, column.removeprefix("public_")), reason)
@@ -264,7 +298,11 @@ class UserStore(_NamedRecordStore[User]):
             old, new = (compute_fingerprint(each, self.config.auth) for each in (row, {**row, **credentials}))
             self._revoked_users += [user] if is_password_revoked(old, new) else []
         if is_new or fields:
-            self.changed_records.edits.add(AccountEdit("add user" if is_new else "change user", entry.id, (*fields,)))
+            self.changed_records.edits.add(
+                build_edit("add" if is_new else "change", "user", entry.id, entry.id, fields)
+            )
+        if is_new and "created_ms" in row:
+            values["created_ms"] = self.now_ms
         return values
 
     def _find_public_number(self, user: UserAddress, row: Row) -> str:
@@ -328,6 +366,7 @@ class UserStore(_NamedRecordStore[User]):
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a user with its aliases. Return False if the user does not exist."""
         user = _split_user_id(record_id)
+        row: Row = subscribers.find_user(self.connection, *user) or {}
         addresses = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
         self.changed_records.changed_users_and_aliases.add(user)
@@ -335,8 +374,11 @@ class UserStore(_NamedRecordStore[User]):
             self._reject_other_notation(record_id, error_field_path)
             return False
         self.changed_records.removed_users.add(user)
-        self.changed_records.edits.add(AccountEdit("remove user", record_id))
-        self.changed_records.edits.update(AccountEdit("remove alias", "@".join(each)) for each in addresses[1:])
+        # Without the policy's model, any of the settings may be a secret.
+        old = {column.removeprefix("public_"): _describe_column(column, row.get(column)) for column in _PLAIN_COLUMNS}
+        self.changed_records.edits.add(build_edit("remove", "user", record_id, record_id, compare_records(old, None)))
+        for alias in addresses[1:]:
+            self._note_alias_edit("remove", "@".join(alias), record_id)
         self.changed_records.changed_users_and_aliases.update(addresses)
         self.changed_records.released_addresses.update(addresses)
         return True
@@ -390,6 +432,7 @@ class UserStore(_NamedRecordStore[User]):
                 x: each for x, each in decode_settings(tenant.settings).items() if x not in settings
             },
             "tenant_suspended": tenant.is_suspended,
+            "created_at": created_ms if isinstance(created_ms := row.get("created_ms"), int) else 0,
         }
 
 
@@ -426,7 +469,7 @@ class AliasStore(_NamedRecordStore[Alias]):
             self.changed_records.released_addresses.add(_split_user_id(record_id))
         ids = [row["id"] for row in self._matching_rows(record_id)]
         self.connection.execute(delete(schema.dbaliases_table).where(_dbaliases_table_columns.id.in_(ids)))
-        self.changed_records.edits.add(AccountEdit("remove alias", record_id))
+        self._note_alias_edit("remove", record_id, record["user"])
         self._withdraw_number(_split_user_id(record["user"]), _split_user_id(record_id)[0])
         return True
 
@@ -446,13 +489,16 @@ class AliasStore(_NamedRecordStore[Alias]):
                 continue
             if reason := self._find_conflict(entry, owner, users.get(alias[0].casefold(), []), bool(similar)):
                 raise make_http_409_error((*entry.location_in_batch, "id"), reason)
+            if not rows and alias[1] != owner[1]:
+                self._require_served_domain(entry)
             written.append(entry)
-            self.changed_records.edits.add(AccountEdit("change alias" if rows else "add alias", entry.id, ("user",)))
+            self._note_alias_edit("add", entry.id, "@".join(owner))
             values = {"username": owner[0], "domain": owner[1]}
             if rows:
                 is_existing_row = _dbaliases_table_columns.id.in_([row["id"] for row in rows])
                 self.connection.execute(update(schema.dbaliases_table).where(is_existing_row), values)
                 self.changed_records.released_addresses.add(alias)
+                self._note_alias_edit("remove", entry.id, "@".join(address_in_row(rows[0])))
                 self._withdraw_number(address_in_row(rows[0]), alias[0])
             else:
                 new_rows.append(values | {"alias_username": alias[0], "alias_domain": alias[1]})
@@ -468,7 +514,8 @@ class AliasStore(_NamedRecordStore[Alias]):
             statement = update(schema.subscriber_table).where(_subscriber_table_columns.id == row["id"])
             self.connection.execute(statement, {"public_number": None})
             self.changed_records.changed_users_and_aliases.add(user)
-            self.changed_records.edits.add(AccountEdit("change user", "@".join(user), ("number",)))
+            aor = "@".join(user)
+            self.changed_records.edits.add(build_edit("change", "user", aor, aor, {"number": (number, None)}))
 
     def _find_conflict(
         self, entry: ApiWriteOperation[Alias], owner: UserAddress, users: list[RowMapping], may_exist: bool

@@ -15,8 +15,9 @@ from sqlalchemy import Connection
 from proxy.features.auth.directory import ANY_DOMAIN
 from proxy.features.auth.user_settings import SettingValues
 from proxy.storage.queries import FieldValues, QueryStatus, StorageQuery
-from workers.provisioning.changes import WriteRequest, describe_edits, write_records
+from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.confirmation import CommittedChange
+from workers.provisioning.edits import POLICY_AUTHOR, describe_edits
 from workers.provisioning.models import User
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords
@@ -82,7 +83,7 @@ class SettingsWriter:
     def on_change_request(self, query: StorageQuery) -> None:
         """Write a user's changed settings to every database that accepts writes."""
         name, domain, changes = ((field or b"").decode() for field in query.fields)
-        written = ChangedRecords()
+        written = ChangedRecords(author=POLICY_AUTHOR)
         try:
             settings = self._write((name, domain), orjson.loads(changes), written)
         except (DatabaseUnavailable, SqlStatementRejected, ApiProblem, LookupError) as error:
@@ -91,7 +92,7 @@ class SettingsWriter:
             return
         for action, parameters in describe_edits(written.edits):
             self._process_context.log.audit(
-                operator="policy", interface="sip", action=action, result="OK", **parameters
+                operator=POLICY_AUTHOR.name, interface=POLICY_AUTHOR.interface, action=action, result="OK", **parameters
             )
         self._loader.mark_changed([(name, domain)])
         self._loader.apply_changes()

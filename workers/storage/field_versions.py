@@ -24,7 +24,7 @@ from workers.storage.provisioned_table import ProvisionedRow, ReplicatedSqlTable
 
 MERGED_TABLE: Final = schema.subscriber_table.name
 # A node lacks these until `db upgrade`. Meanwhile it must not erase their values, and afterwards it must get them.
-LATE_COLUMNS: Final = frozenset({"settings", "display_name", "public_number"})
+LATE_COLUMNS: Final = frozenset({"settings", "display_name", "public_number", "created_ms"})
 _table: Final = schema.provisioned_field_versions_table
 
 RecordStates = Mapping[int, ProvisionedRecordVersionAndChecksums]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -18,6 +19,9 @@ from proxy.numbers.home import Home
 from proxy.numbers.written import normalize_number
 
 SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the namespace of a policy's module
+# Checked changes have this key, followed by the name, for each value that must not be logged. Its own value is null, so
+# it is never stored, not even by a storage process of release 1.4.
+SECRET_MARK: Final = "secret:"
 _ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
 _INHERITED_MARK: Final = " (set for the tenant)"
 _PHONE_NUMBER: Final = {"format": "phone-number"}  # the `json_schema_extra` of a field with such numbers
@@ -105,6 +109,14 @@ def _read_number(value: Any, home: Home) -> Any:
     raise ValueError(f"{value} is no number in {home.country}: write it with its area code, or with a +")
 
 
+def _has_write_only_part(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> bool:
+    """Return True if a JSON Schema, or a definition to which it refers, has `writeOnly`, as that of SecretStr does."""
+    text = orjson.dumps(schema, default=str).decode()
+    referred = [name for name in definitions if f'"#/$defs/{name}"' in text]
+    others = {name: each for name, each in definitions.items() if name not in referred}
+    return '"writeOnly":true' in text or any(_has_write_only_part(definitions[name], others) for name in referred)
+
+
 class SettingsSchema:
     """The model that a policy has declared with `@sipherd.user_settings`. Raises TypeError if it is unsuitable."""
 
@@ -169,7 +181,8 @@ class SettingsSchema:
     ) -> SettingValues:
         """Return changes as they are to be stored, with phone numbers read in the country of the account's number.
 
-        Raise InvalidSettings unless they are valid together with the user's other valid values.
+        Secrets get a `SECRET_MARK`. Raise InvalidSettings unless the changes are valid together with the user's other
+        valid values.
         """
         changes = {name: self._read_numbers(name, value, own_number) for name, value in changes.items()}
         removable = self.field_names | {name for name in decode_settings(stored) if changes.get(name) is None}
@@ -185,7 +198,21 @@ class SettingsSchema:
             if all(problem.path for problem in error.problems):
                 raise
             raise InvalidSettings(self._assign_to_fields(error.problems, {**changes, **values})) from None
-        return changes
+        return changes | {SECRET_MARK + name: None for name in changes if name not in self._public_names}
+
+    @cached_property
+    def _public_names(self) -> set[str]:
+        """The settings that contain no secret: no SecretStr, and nothing with `writeOnly` or `repr=False`."""
+        try:
+            schema = self.model.model_json_schema()
+        except Exception:  # noqa: BLE001 - a policy's type may have no JSON Schema, and may then be a secret
+            return set()
+        definitions = schema.get("$defs", {})
+        return {
+            name
+            for name, field in schema.get("properties", {}).items()
+            if self.model.model_fields[name].repr and not _has_write_only_part(field, definitions)
+        }
 
     def _read_numbers(self, name: str, value: Any, own_number: str) -> Any:
         if name not in self._number_fields or not (home := Home().of(own_number)).country:

@@ -138,7 +138,7 @@ class RequestHandler:
         """
         if any(getattr(entry.body, "settings", None) for entry in write.records_to_put):
             write.check_settings = self._resources.check_settings
-        changes, results = ChangedRecords(), list[DatabaseWriteResult]()
+        changes, results = ChangedRecords(author=self._operator), list[DatabaseWriteResult]()
         changes.record_ids = {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
         # A standby gets the changes from its primary.
         numbers = [number for number, item in enumerate(self._resources.writers) if not item.is_standby()]

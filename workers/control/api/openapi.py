@@ -127,6 +127,8 @@ def _build_schemas(resources: Collection[ApiResource]) -> JsonObject:
             settings={"type": "object", "description": "The user's own values."},
             inherited_settings={"type": "object", "description": "The tenant's values of the other settings."},
             tenant_suspended={"type": "boolean"},
+            created_at=_INTEGER_SCHEMA
+            | {"description": "The Unix time of the creation in milliseconds; 0 if unknown."},
         ),
         "BatchResult": _object_schema(created=_INTEGER_SCHEMA, updated=_INTEGER_SCHEMA, deleted=_INTEGER_SCHEMA),
         "FieldError": _object_schema(field=_STRING_SCHEMA, detail=_STRING_SCHEMA),

@@ -16,8 +16,8 @@ from workers.control.api.kept_resources import KeptResources
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, SERVICE_UNAVAILABLE, CommandError, CommandGroup
 from workers.control.operators import Operator
-from workers.provisioning.changes import describe_edits
 from workers.provisioning.confirmation import Checksums, CommittedChange
+from workers.provisioning.edits import describe_edits
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
@@ -58,7 +58,7 @@ class ClusterProvisioner(CommandGroup):
             self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=changes.table))
         self._applier.apply_to_running_server(changes)
         if is_clustered and not is_bulk:
-            for portion in CommittedChange.from_changes(replace(changes, edits=set())).split():
+            for portion in CommittedChange.from_changes(replace(changes, edits=set(), erased_users=set())).split():
                 # After one failure, waiting for the rows of each further portion would only take time.
                 portion.checksum, portion.profile_checksum = Checksums() if pending else self._read_checksums(portion)
                 if not pending or portion.to_hang_up:
@@ -68,6 +68,14 @@ class ClusterProvisioner(CommandGroup):
                 self._applier.notify_peers(ChangedRecords(changes.changed_users_and_aliases - changes.removed_users))
         self._applier.end_calls(changes)
         return list(dict.fromkeys(pending))
+
+    def apply_import(self, changes: ChangedRecords, operator: Operator) -> list[str]:
+        """Do the work of `apply_everywhere` for an import of any size."""
+        pending = []
+        is_clustered = self._process_context.clusterer_mailbox is not None
+        for portion in CommittedChange.from_changes(changes).split_import(is_clustered):
+            pending += self.apply_everywhere(portion.to_changes(), operator, portion.is_bulk)
+        return pending
 
     def _notify_replication(self, changes: ChangedRecords, is_bulk: bool) -> None:
         """Name the written rows to the storage process. If that message is lost, its next scan finds them."""

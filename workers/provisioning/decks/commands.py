@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 
 from sqlalchemy import Connection
 
-from proxy.dialog.billing.rate import Rate, format_amount
 from proxy.errors import SipherdError
 from workers.provisioning.account_commands import run_transaction
 from workers.provisioning.commands import DRY_RUN_TEXT, CommandSender, naming_file, warn, write_table
+from workers.provisioning.csv_import import TerminalProgressLine
 from workers.provisioning.decks import store
-from workers.provisioning.decks.merge import DeckChanges
 from workers.provisioning.decks.options import DeckOptions
 from workers.provisioning.spreadsheet import write_csv
 from workers.provisioning.store import ChangedRecords
@@ -29,12 +28,12 @@ def import_rates(
     """Print what a carrier's file changes, and store it unless this is a dry run."""
     stored = _read_stored_deck(config, carrier)
     with naming_file(file):
-        prepared = store.prepare_import(stored, file, options, wall_ms())
+        prepared = store.prepare_import(stored, file, options, wall_ms(), TerminalProgressLine())
     for warning in prepared.warnings:
         warn(warning)
     if not is_dry_run:
         _write(config, send, lambda connection, changes: store.store_import(connection, prepared, changes))
-    print("\n".join(_describe_changes(carrier, prepared.changes)))
+    print("\n".join(store.describe_changes(carrier, prepared.changes)))
     if is_dry_run:
         print(DRY_RUN_TEXT)
 
@@ -70,21 +69,3 @@ def _read_stored_deck(config: Config, carrier: str) -> store.StoredDeck:
 
 def _write(config: Config, send: CommandSender, write: Callable[[Connection, ChangedRecords], object]) -> None:
     write_table(config, send, lambda url, changes: run_transaction(url, lambda each: write(each, changes)))
-
-
-def _describe_changes(carrier: str, changes: DeckChanges) -> Iterator[str]:
-    yield f"{carrier}: {', '.join(f'{count:,} {outcome}' for outcome, count in changes.counts.items())}."
-    if changes.later_count:
-        first = store.format_time(changes.first_later_at)
-        yield f"Changes still to come: {changes.later_count:,}, the first at {first}."
-    if changes.largest_increases:
-        yield "Largest increases:"
-    for each in changes.largest_increases:
-        name = "".join(filter(str.isprintable, f"+{each.prefix} {each.destination}")).strip()
-        start = f" from {store.format_time(each.effective_at)}" if each.effective_at else ""
-        yield f"  {name}: {_format_rate(each.old)} -> {_format_rate(each.new)}{start}"
-
-
-def _format_rate(rate: Rate) -> str:
-    fee = f" + {format_amount(rate.connection_fee)} per call" if rate.connection_fee else ""
-    return f"{format_amount(rate.per_minute)} ({rate.first_increment_s}/{rate.increment_s}){fee}"

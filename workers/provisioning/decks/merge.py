@@ -13,7 +13,7 @@ from proxy.dialog.billing.rate import Rate
 from proxy.errors import SipherdError
 from proxy.gateways.deck import BLOCKED, DELETED, PRICED, TYPICAL_CALL_MS, Deck, DeckRow, Terms, unpack_prefix
 from proxy.gateways.rate_table import RateTable
-from workers.provisioning.csv_import import TerminalProgressLine
+from workers.provisioning.csv_import import Progress
 from workers.provisioning.decks.deck_file import DeckFile, Timeline, drop_past
 
 OUTCOMES: Final = ("added", "increased", "decreased", "blocked", "changed", "unchanged", "removed")
@@ -39,9 +39,7 @@ class DeckChanges(NamedTuple):
     largest_increases: list[Increase]
 
 
-def merge_deck(
-    old: Deck, file: DeckFile, is_partial: bool, now: int, progress: TerminalProgressLine
-) -> tuple[Deck, DeckChanges]:
+def merge_deck(old: Deck, file: DeckFile, is_partial: bool, now: int, progress: Progress) -> tuple[Deck, DeckChanges]:
     """Return the deck that results from a file. Raise SipherdError if its lines contradict each other.
 
     A prefix keeps its stored price until the file's takes effect. Unless the file is partial, the prefixes that it

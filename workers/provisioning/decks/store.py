@@ -1,4 +1,9 @@
-"""Previews, stores, lists and removes rate decks. These functions print nothing, and raise SipherdError."""
+"""Previews, stores, lists and removes rate decks. These functions print nothing, and raise SipherdError.
+
+An import has three steps: `read_stored_deck` in one transaction, `prepare_import` in none, and `store_import` in
+another. The result of `prepare_import` is the preview: it has the `warnings`, and the `changes`, which
+`describe_changes` turns into lines of text.
+"""
 
 from __future__ import annotations
 
@@ -8,17 +13,19 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Connection, select
 
-from proxy.dialog.billing.rate import format_amount
+from proxy.dialog.billing.rate import Rate, format_amount
 from proxy.errors import SipherdError
 from proxy.gateways.deck import PRICED, Deck
 from proxy.storage import schema
 from proxy.storage.provisioned import is_mass_deletion
-from workers.provisioning.csv_import import TerminalProgressLine
+from workers.provisioning.changes import recording_edits
+from workers.provisioning.csv_import import NO_PROGRESS, Progress
 from workers.provisioning.decks.amounts import merge_currencies
 from workers.provisioning.decks.deck_file import DeckFile
 from workers.provisioning.decks.merge import DeckChanges, merge_deck
 from workers.provisioning.decks.options import DeckOptions
-from workers.provisioning.store import AccountEdit, ChangedRecords
+from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, Edit, FieldChanges, encode_values
+from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.settings.sections import Config
 from workers.storage.aliases import has_table
@@ -85,9 +92,11 @@ def _list_carrier_names(connection: Connection, config: Config) -> set[str]:
     return names - {""}
 
 
-def prepare_import(stored: StoredDeck, file: TableFile, options: DeckOptions, now_ms: int) -> DeckImport:
+def prepare_import(
+    stored: StoredDeck, file: TableFile, options: DeckOptions, now_ms: int, progress: Progress = NO_PROGRESS
+) -> DeckImport:
     """Check a carrier's file, and return what importing it would change. Nothing is written."""
-    now, progress = now_ms // 1_000, TerminalProgressLine()
+    now = now_ms // 1_000
     parsed = DeckFile(file, options, now, progress)
     currency = _choose_currency("" if options.exchange_rate else parsed.currency, stored, options.scope == "partial")
     old = Deck() if stored.encoded is None else decode_deck(stored.encoded)
@@ -128,22 +137,53 @@ def store_import(connection: Connection, prepared: DeckImport, changes: ChangedR
     current = list_revisions(connection).get(revision.carrier)
     if current is not None and current != revision and current.id > (prepared.previous.id if prepared.previous else ""):
         raise SipherdError(f"another import has changed the deck of {revision.carrier} meanwhile; repeat this one")
-    _write(connection, prepared.encoded, "import rates", changes)
+    counts: FieldChanges = {outcome: (None, count) for outcome, count in prepared.changes.counts.items() if count}
+    _write(connection, prepared.encoded, current, "import rates", counts, changes)
 
 
 def remove_deck(connection: Connection, carrier: str, now_ms: int, changes: ChangedRecords) -> bool:
     """Remove a carrier's deck, and return False if it has none."""
     if (revision := list_revisions(connection).get(carrier)) is None or not revision.prefix_count:
         return False
-    _write(connection, encode_deck(carrier, Deck(), "", revision, now_ms), "remove rates", changes)
+    _write(connection, encode_deck(carrier, Deck(), "", revision, now_ms), revision, "remove rates", {}, changes)
     return True
 
 
-def _write(connection: Connection, encoded: EncodedDeck, action: str, changes: ChangedRecords) -> None:
+def _write(
+    connection: Connection,
+    encoded: EncodedDeck,
+    previous: DeckRevision | None,
+    action: str,
+    counts: FieldChanges,
+    changes: ChangedRecords,
+) -> None:
     write_deck(connection, encoded)
+    revision = encoded.revision
     changes.table = schema.rate_decks_table.name
-    changes.record_ids.add(encoded.revision.carrier)
-    changes.edits.add(AccountEdit(action, encoded.revision.carrier))
+    changes.record_ids.add(revision.carrier)
+    if revision != previous:
+        values = encode_values({"prefixes": (previous and previous.prefix_count, revision.prefix_count), **counts})
+        with recording_edits(connection, changes):
+            changes.edits.add(Edit(action, revision.carrier, "deck", GATEWAY_ACCOUNT_PREFIX + revision.carrier, values))
+
+
+def describe_changes(carrier: str, changes: DeckChanges) -> Iterator[str]:
+    """Yield the lines of text that summarize an import."""
+    yield f"{carrier}: {', '.join(f'{count:,} {outcome}' for outcome, count in changes.counts.items())}."
+    if changes.later_count:
+        first = format_time(changes.first_later_at)
+        yield f"Changes still to come: {changes.later_count:,}, the first at {first}."
+    if changes.largest_increases:
+        yield "Largest increases:"
+    for each in changes.largest_increases:
+        name = "".join(filter(str.isprintable, f"+{each.prefix} {each.destination}")).strip()
+        start = f" from {format_time(each.effective_at)}" if each.effective_at else ""
+        yield f"  {name}: {_format_rate(each.old)} -> {_format_rate(each.new)}{start}"
+
+
+def _format_rate(rate: Rate) -> str:
+    fee = f" + {format_amount(rate.connection_fee)} per call" if rate.connection_fee else ""
+    return f"{format_amount(rate.per_minute)} ({rate.first_increment_s}/{rate.increment_s}){fee}"
 
 
 def iter_export_rows(stored: StoredDeck) -> Iterator[tuple[str, ...]]:

@@ -1,0 +1,193 @@
+"""The change log in each kind of database, without a server."""
+
+from __future__ import annotations
+
+import pytest
+from pydantic import BaseModel, Field, SecretStr
+from sqlalchemy import text
+
+from proxy.errors import SipherdError
+from proxy.features.auth.user_settings import SettingsSchema
+from tests.storage.conftest import only_on
+from workers.provisioning.alias_csv import AliasImport
+from workers.provisioning.change_log import list_changes
+from workers.provisioning.changes import WriteRequest, write_records
+from workers.provisioning.csv_import import count_outcomes, describe_problem
+from workers.provisioning.edits import PlainAuthor, describe_edits
+from workers.provisioning.problems import ApiProblem
+from workers.provisioning.resources import API_RESOURCES_BY_NAME
+from workers.provisioning.route_csv import RouteImport
+from workers.provisioning.store import ApiWriteOperation, ChangedRecords
+from workers.provisioning.table_files import TableFile
+from workers.provisioning.user_csv import UserImport
+from workers.provisioning.user_stores import UserStore
+from workers.settings.sections import Config
+
+ANN, BOB, NUMBER = "ann@a.example", "bob@b.example", "+12125550100"
+ANNA = PlainAuthor("anna", "192.0.2.7", "api")
+
+
+class Mailbox(BaseModel):
+    pin: SecretStr | None = None
+
+
+class Settings(BaseModel):
+    forward: str = ""
+    pin: SecretStr = SecretStr("")
+    key: str = Field("", json_schema_extra={"writeOnly": True})
+    mailbox: Mailbox = Mailbox()
+
+
+class Records:
+    def __init__(self, engine, url, directory):
+        node = {"domains": ["a.example", "b.example"], "runtime_dir": directory}
+        self.config = Config.model_validate({"node": node, "storage": {"urls": [url]}})
+        self.engine = engine
+
+    def write(self, write):
+        changes = ChangedRecords(author=ANNA)
+        with self.engine.begin() as connection:
+            write_records(connection, self.config, write, changes)
+        return changes
+
+    def put(self, path, **fields):
+        name, _, record_id = path.partition("/")
+        resource = API_RESOURCES_BY_NAME[name]
+        entry = ApiWriteOperation(record_id, resource.body_model.model_validate(fields))
+        check = SettingsSchema(Settings).check_changes
+        return self.write(WriteRequest(resource.store_class, [entry], check_settings=check))
+
+    def delete(self, path, **options):
+        name, _, record_id = path.partition("/")
+        return self.write(WriteRequest(API_RESOURCES_BY_NAME[name].store_class, (), [(record_id, ())], **options))
+
+    def page(self, **filters):
+        with self.engine.begin() as connection:
+            return list_changes(connection, **filters)
+
+    def summarize(self, **filters):
+        """Return the entries, the oldest first."""
+        return [
+            (x["action"], x["id"], {y["field"]: y.get("secret") or (y["old"], y["new"]) for y in x["fields"]})
+            for x in reversed(self.page(**filters).items)
+        ]
+
+    def get_user(self, aor):
+        with self.engine.begin() as connection:
+            return UserStore(connection, self.config, ChangedRecords()).get(aor)
+
+
+@pytest.fixture
+def records(engine, url, tmp_path):
+    return Records(engine, url, tmp_path)
+
+
+def test_entries_have_all_values_but_secrets(records, rows):
+    records.put(f"users/{ANN}", password="hush1", display_name="Ann", settings={"forward": "1", "pin": "hush2"})
+    secrets = {"key": "hush3", "mailbox": {"pin": "hush4"}, "pin": None}
+    changes = records.put(f"users/{ANN}", password="hush5", suspended=True, settings={"forward": "2", **secrets})
+    records.put(f"users/{ANN}", suspended=True)
+    with pytest.raises(ApiProblem):
+        records.put(f"users/{ANN}", display_name="Rejected", end_calls=True)
+    hidden = dict.fromkeys(("password", "settings.key", "settings.mailbox", "settings.pin"), True)
+    added = {"password": True, "display_name": (None, "Ann"), "settings.forward": (None, "1"), "settings.pin": True}
+    assert records.summarize(account=ANN) == [
+        ("add user", ANN, added),
+        ("change user", ANN, {"suspended": (False, True), "settings.forward": ("1", "2"), **hidden}),
+    ]
+    first = records.page().items[-1]
+    assert [first[x] for x in ("operator", "source", "interface", "tenant")] == [*ANNA[:3], "a.example"]
+    assert first["at_ms"] == records.get_user(ANN)["created_at"]
+    ((_, line),) = describe_edits(changes.edits)
+    assert line["new"] == '{"suspended":true,"settings.forward":"2"}'
+    assert "hush" not in str(rows("SELECT * FROM sipherd_changes")) + str(line)
+    assert records.get_user(ANN)["settings"].keys() == {"forward", "key", "mailbox"}
+
+
+def test_filters_keep_tenants_and_gateways_apart(records):
+    records.put("tenants/a.example", name="A")
+    for user in (ANN, BOB):
+        records.put(f"users/{user}", no_password=True)
+    records.put(f"aliases/{NUMBER}@a.example", user=ANN)
+    records.put(f"aliases/{NUMBER}@a.example", user=BOB, move=True)
+    records.put("gateways/a.example", address="sip:me:hush@192.0.2.1")
+    records.put("gateways/a.example", address="sip:192.0.2.2", enabled=False)
+    actions = [x[0] for x in records.summarize(tenant="a.example")]
+    assert actions == ["add tenant", "add user", "add alias", "remove alias"]
+    assert "bob" not in str(records.page(tenant="a.example"))
+    assert "ann@" not in str(records.page(tenant="b.example"))
+    assert records.summarize(account=BOB, tenant="a.example") == []
+    assert records.summarize(account=BOB, kind="alias") == [("add alias", f"{NUMBER}@a.example", {"user": (None, BOB)})]
+    assert records.summarize(account="a.example") == [("add tenant", "a.example", {"name": (None, "A")})]
+    fields = {"address": ("sip:me:***@192.0.2.1", "sip:192.0.2.2"), "enabled": (True, False)}
+    assert records.summarize(account="a.example", kind="gateway")[1:] == [("change gateway", "a.example", fields)]
+    everything, first = records.page(), records.page(limit=3)
+    assert first.items + records.page(after=first.next).items == everything.items
+    assert records.page(since_ms=everything.items[0]["at_ms"] + 1).items == []
+    with pytest.raises(ApiProblem):
+        records.page(after="9" * 19)
+
+
+def test_database_without_the_table_accepts_changes(records, engine):
+    with engine.begin() as connection:
+        connection.execute(text("DROP TABLE sipherd_changes"))
+        connection.execute(text("ALTER TABLE subscriber DROP COLUMN created_ms"))
+    records.put(f"users/{ANN}", password="secret")
+    assert (records.get_user(ANN)["created_at"], records.page().items) == (0, [])
+    records.delete(f"users/{ANN}", erases=True)
+    assert records.get_user(ANN) is None
+
+
+def test_erasure_leaves_no_name_or_value(records, rows):
+    records.put(f"users/{ANN}", password="secret", display_name="Smith", number=NUMBER)
+    records.put(f"users/{BOB}", no_password=True)
+    records.delete(f"users/{ANN}")
+    records.delete(f"users/{ANN}", erases=True)
+    actions = ["add user", "add alias", "remove user", "remove alias", "erase user"]
+    assert records.summarize(account=ANN) == [(each, "", {}) for each in actions]
+    assert not [x for x in (ANN, "Smith", NUMBER) if x in str(rows("SELECT * FROM sipherd_changes"))]
+    assert records.summarize(account=BOB) == [("add user", BOB, {})]
+
+
+@only_on("sqlite")
+def test_domain_must_be_served_unless_forced(records):
+    records.put(f"users/{ANN}", no_password=True)
+    for path, fields in ("users/x@c.example", {"no_password": True}), ("aliases/y@c.example", {"user": ANN}):
+        with pytest.raises(ApiProblem, match=r"domain c\.example is not served"):
+            records.put(path, **fields)
+        records.put(path, force=True, **fields)
+        records.put(path, **fields)
+
+
+@only_on("sqlite")
+def test_import_is_confined_to_a_tenant(records, capsys):
+    def parse(kind, content):
+        return kind(TableFile(content.encode(), "upload.csv"), records.config, tenant="b.example")
+
+    write = parse(UserImport, "username,password\nbob,secret\n").build_request()
+    assert count_outcomes(write, records.write(write)) == {"added": 1, "changed": 0, "unchanged": 0}
+    assert records.summarize() == [("add user", BOB, {"password": True})]
+    with pytest.raises(SipherdError, match=r"line 2: the username is not in the domain b\.example"):
+        parse(UserImport, f"username,password\n{ANN},secret\n")
+    with pytest.raises(SipherdError, match="line 2: the alias is not in the domain"):
+        parse(AliasImport, "alias,user\n1@a.example,bob\n")
+    with pytest.raises(ApiProblem) as caught:
+        records.write(parse(AliasImport, "alias,user\n1,bob\n2,eve\n").build_request())
+    assert describe_problem(caught.value) == "line 3: user eve@b.example does not exist"
+    assert capsys.readouterr() == ("", "")
+
+
+@only_on("sqlite")
+def test_large_changes_take_bounded_space(records, url, rows):
+    records.put("gateways/north", address="192.0.2.1")
+    content = "prefix,gateways\n" + "".join(f"{prefix},north\n" for prefix in range(1_000, 2_200))
+    RouteImport(TableFile(content.encode()), records.config, 0).write_to_database(url, ChangedRecords())
+    entries = records.summarize(kind="route", limit=2_000)
+    (summary,) = [fields for action, _, fields in entries if action == "import routes"]
+    assert (len(entries), summary["added"]) == (1_001, (None, 1_200))
+    addresses = [{"ip": f"10.0.{number // 250}.{number % 250}"} for number in range(500)]
+    records.put("addresses/1", addresses=addresses)
+    records.put("addresses/1", addresses=addresses[1:])
+    old, new = records.summarize(kind="address group")[1][2]["addresses"]
+    assert ([each["ip"] for each in old], new) == (["10.0.0.0"], [])
+    assert max(len(row["fields"]) for row in rows("SELECT fields FROM sipherd_changes")) < 1_000
