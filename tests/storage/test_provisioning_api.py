@@ -315,6 +315,7 @@ def test_error_counts_a_standby_when_it_names_the_databases(make_node, url, mari
 def test_number_is_neither_shared_nor_moved_unless_the_request_says_so(start):
     api, _ = start()
     expect, alice, other = api.request_and_assert_status, "alice@example.com", "carol@example.net"
+    expect(201, "PUT", "domains/example.net", {})
     expect(200, "PATCH", "users", {"put": [BOB, BOB | {"id": alice}, BOB | {"id": other}]})
     for name in ("+4930555100", "+49305552*", "100"):
         expect(201, "PUT", f"aliases/{name}@example.com", {"user": alice})
