@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.dialog.billing.call_detail import decode_utf8_for_json
-from proxy.dialog.encoding.header import read_created_ms
 from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.encoding.optional_fields import CALLED_USER_FIELD, EMERGENCY_FIELD
 from proxy.dialog.view import DialogView
@@ -40,7 +39,7 @@ def list_live_calls(
     views = [call for call in _iter_calls(process_context) if call.mentions(account.encode())]
     if account:
         views = [x for x in views if any(account in (y, y.rpartition("@")[2]) for y in _describe_call(x).accounts)]
-    newest = nlargest(limit, views, key=lambda call: read_created_ms(call.encoded_record))
+    newest = nlargest(limit, views, key=lambda call: call.created_ms)
     return [*map(_describe_call, newest)], len(views)
 
 
