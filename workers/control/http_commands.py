@@ -129,7 +129,9 @@ class HttpCommandEndpoint(HttpEndpoint):
         interface = "page" if request_path(request) == _STATUS_PAGE_PATH else "mi"
         if self._process_context.config.control.needs_password:
             account = self._find_account(request)
-            return Operator(account.name, stream.peer_ip, interface, account.access == "full")
+            if account.tenant:
+                raise HttpRejection(HTTPStatus.FORBIDDEN, f"The account {account.name} is limited to one tenant.")
+            return Operator(account.name, stream.peer_ip, interface, account.access)
         if any(name in _FORWARDING_HEADERS for name, _ in request.headers):  # the proxy's user is not the sender
             raise HttpRejection(HTTPStatus.FORBIDDEN, "A request through a reverse proxy needs [control] accounts.")
         uid = find_peer_uid(stream.connection)
@@ -177,13 +179,13 @@ class HttpCommandEndpoint(HttpEndpoint):
             outcome = bytes(await run_in_fork(partial(run_button_action, partial(commands.call_as, operator), fields)))
             if not outcome.startswith(_STATUS_PAGE_PATH):
                 raise HttpRejection(
-                    HTTPStatus.CONFLICT if operator.may_change else HTTPStatus.FORBIDDEN, outcome.decode()
+                    HTTPStatus.CONFLICT if operator.may_change_server else HTTPStatus.FORBIDDEN, outcome.decode()
                 )
             return HttpResponse(HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),))
         health = evaluate_current_health(collect_health_check_inputs(self._process_context.tables))
 
         def render() -> bytes:
-            return StatusPage(self._process_context, commands, health, operator.may_change).render(fields)
+            return StatusPage(self._process_context, commands, health, operator.may_change_server).render(fields)
 
         return HttpResponse(HTTPStatus.OK, await run_in_fork(render), _HTML_CONTENT_TYPE, _SECURITY_HEADERS)
 

@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from workers.runtime.logs import Log
-from workers.settings.control import ManagementAccount
+from workers.settings.control import AccessLevel, ManagementAccount
 from workers.system.socket_owner import read_unix_peer
 
 _URI_PASSWORD: Final = re.compile(r"((?:sips?:|://)[^:@\s]{0,256}:)[^@\s]{1,256}@", re.IGNORECASE)
@@ -27,8 +27,19 @@ class Operator(NamedTuple):
     name: str
     source: str  # an IP address, or the PID of a local client
     interface: str
-    may_change: bool = True
+    access: AccessLevel = "full"
+    tenant: str = ""  # the only domain that the operator may see; empty for all
     sudo_user: str = ""  # as a local client states it
+
+    @property
+    def may_change_customers(self) -> bool:
+        """True if the operator may change users, tenants and their calls. The caller must check `tenant`."""
+        return self.access != "read-only"
+
+    @property
+    def may_change_server(self) -> bool:
+        """True if the operator may change what all customers share, such as carriers or the cluster."""
+        return self.access == "full" and not self.tenant
 
     @property
     def name_for_peers(self) -> str:

@@ -21,6 +21,8 @@ from workers.settings.value_types import (
 _CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 _HTTPS_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=2"
 
+AccessLevel = Literal["read-only", "support", "full"]
+
 
 def _parse_control_address(value: object) -> object:
     return parse_local_endpoint(value, _CONTROL_PORT)
@@ -32,7 +34,8 @@ class ManagementAccount(SettingsSection):
     name: Annotated[StrictStr, Field(max_length=64)]
     password: Annotated[Secret, Field(repr=False)] = ""
     token: Annotated[Secret, Field(repr=False)] = ""
-    access: Literal["read-only", "full"] = "read-only"
+    access: AccessLevel = "read-only"
+    tenant: Domain | None = None
 
     @model_validator(mode="after")
     def _check_credentials(self) -> Self:
@@ -87,7 +90,8 @@ class ControlSettings(SettingsSection):
         RELOADABLE,
     ] = ()
     """Named credentials. Each has a `password` for `/mi` and the status page, a `token` for the provisioning API, or
-    both. Its `access` is "read-only", which is the default, or "full".
+    both. Its `access` is "read-only", which is the default, "support", which changes customers but not the server, or
+    "full". With `tenant`, it sees only that domain.
     """
 
     username: Annotated[StrictStr, RELOADABLE] = "sipherd"

@@ -103,7 +103,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         account = find_account_by_token(self._process_context.config.control.all_accounts, token.strip())
         if account is None:
             raise HttpWrongPassword("", _BEARER_CHALLENGE)
-        return Operator(account.name, source, "api", account.access == "full")
+        if account.tenant:
+            raise HttpRejection(HTTPStatus.FORBIDDEN, f"The account {account.name} is limited to one tenant.")
+        return Operator(account.name, source, "api", account.access)
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
@@ -124,7 +126,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         if request_path(request).decode() == _OPENAPI_DOCUMENT_PATH:
             return _json_response(HTTPStatus.OK, self._openapi_document)
         operator = self._identify_by_token(request, stream.peer_ip)
-        if request.method not in READ_ONLY_HTTP_METHODS and not operator.may_change:
+        if request.method not in READ_ONLY_HTTP_METHODS and not operator.may_change_server:
             self._audit(request, operator, HTTPStatus.FORBIDDEN.value)
             raise HttpRejection(HTTPStatus.FORBIDDEN, f"The account {operator.name} is read-only.")
         if len(self._requests_in_progress) >= _MAX_CONCURRENT_REQUESTS:

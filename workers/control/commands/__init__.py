@@ -137,7 +137,7 @@ class CommandRegistry(CommandGroup):
             return self.call(name, params)
         result: object = "failed"
         try:
-            if not operator.may_change:
+            if not operator.may_change_server:
                 raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
             declaration = get_declaration(self._commands[change[0]])
             key = declaration.build_lasting_key(*change)

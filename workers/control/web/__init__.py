@@ -1,0 +1,1 @@
+"""The HTTP servers of the control process: connections, authentication, and the hand-over to forks."""
