@@ -54,6 +54,8 @@ ADDED_DIALPLAN_KEY_COLUMNS: Final = ("dpid", "pr")
 ADDED_TABLE_MARK: Final = "+"
 TENANTS_TABLE: Final = "sipherd_tenants"  # replicated whenever the users are
 RATE_DECKS_TABLE: Final = "sipherd_rate_decks"  # replicated whenever any table is
+# In place of the key in an erased user's tombstone. No record has it, so the tombstone is no longer sent.
+ERASED_RECORD_KEY: Final = '["",""]'
 
 
 class TableGroups(NamedTuple):

@@ -42,6 +42,8 @@ TENANTS_PREFIX: Final = b"\x05"  # and this one, about the tenants
 WRITTEN_ROWS: Final = 6
 RATE_DECKS_PREFIX: Final = b"\x07"
 GROUP_PREFIXES: Final = (b"", ADDED_TABLES_PREFIX, TENANTS_PREFIX, RATE_DECKS_PREFIX)  # in the order of `TableGroups`
+CHANGE_LOG_PREFIX: Final = b"\x08"  # precedes the messages of workers/storage/change_log_batches.py
+LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID, for a message from this node
 # record bytes after which a response is sent; a single record may exceed this
 SYNC_RESPONSE_TARGET_BYTES: Final = 65_536
 _MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")

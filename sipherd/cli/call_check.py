@@ -98,7 +98,7 @@ class CallCheck:
             account.add(secrets.token_hex(16), is_pbx=False, is_forced=False)
             yield name
         finally:
-            account.remove()
+            account.remove(erases=False)
 
     def _create_phone(self, user: str) -> AccountPhone:
         return AccountPhone(*read_credentials(self._config, user), self._server, self._subject)

@@ -87,11 +87,17 @@ def add_user(
         account.add(None if no_password else read_password(), pbx, force, **fields)
 
 
-@register_subcommand("user remove", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
-def remove_user(user: str, as_json: bool, config: Path) -> None:
+@register_subcommand(
+    "user remove",
+    SIP_USER_ARGUMENT,
+    declare_argument("--erase", action="store_true", help="also erase the history and the logged values, even later"),
+    JSON_ARGUMENT,
+    CONFIG_ARGUMENT,
+)
+def remove_user(user: str, erase: bool, as_json: bool, config: Path) -> None:
     """Remove a user, with the user's numbers and registrations. Current calls continue."""
     with _opening_account(user, as_json, config) as account:
-        account.remove()
+        account.remove(erase)
 
 
 @register_subcommand(

@@ -10,6 +10,7 @@ from typing import Final
 from proxy.errors import ConfigError
 from workers.settings.toml_file import runtime_dir
 
+# The `user` and `tenant` commands need no note, because their changes are logged. It would outlive an erasure.
 AUDITED_SUBCOMMANDS: Final = frozenset(
     {
         "reload",
@@ -25,13 +26,6 @@ AUDITED_SUBCOMMANDS: Final = frozenset(
         "db import-routes",
         "db import-tenants",
         "db remove-rates",
-        "user add",
-        "user remove",
-        "user suspend",
-        "user resume",
-        "user set-password",
-        "user add-number",
-        "user remove-number",
     }
 )
 

@@ -104,8 +104,8 @@ class AccountCommands:
     def _put(self, **fields: Any) -> bool:
         return self._change(lambda _: self._build_put(**fields))
 
-    def _delete(self) -> None:
-        has_changed = self._change(lambda _: WriteRequest(self.store_class, (), [(self.id, ())]))
+    def _delete(self, erases: bool = False) -> None:
+        has_changed = self._change(lambda _: WriteRequest(self.store_class, (), [(self.id, ())], erases=erases))
         self._report.say(f"{self.id} is removed." if has_changed else f"{self.id} does not exist.")
 
     def _read(self, operation: Callable[[Connection], ResultT]) -> ResultT:
@@ -144,6 +144,11 @@ class AccountCommands:
             )
         if response is None and change.to_hang_up:
             raise NotInEffect(f"{self.id} is suspended, but no call is ended, because the server is not running")
+        if response is None and change.erased:
+            raise NotInEffect(
+                f"{self.id} is removed, but the history is not erased, because the server is not running. Start it, "
+                "and repeat the command"
+            )
         if response is None:
             return
         if "error" in response:

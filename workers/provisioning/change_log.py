@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, func, inspect, select, update
+from sqlalchemy import ColumnElement, Connection, delete, func, inspect, select, update
 
 from proxy.storage import schema
 from proxy.storage.provisioned import MAX_BIGINT, record_id_for_key
@@ -144,6 +144,28 @@ def record_edits(connection: Connection, author: Author, edits: Sequence[Edit], 
     """Add an entry for each edit, in the transaction that has made them."""
     if edits and has_change_log(connection):
         insert_entries(connection, build_entries(author, edits, now_ns))
+
+
+def record_entries(connection: Connection, rows: Sequence[EntryRow]) -> None:
+    """Store entries that were built earlier, unless their users have been erased since."""
+    if has_change_log(connection):
+        insert_entries(connection, rows)
+        for chunk in split_into_write_chunks(sorted({row["account_hash"] for row in rows} - {0})):
+            apply_erasures(connection, chunk)
+
+
+def skip_entries(connection: Connection, below_id: int, count: int) -> int:
+    """Return the ID of the entry that is `count` entries older than `below_id`; 0 if there are fewer."""
+    query = select(_columns.id).where(_columns.id < below_id).order_by(_columns.id.desc())
+    return connection.scalar(query.offset(count - 1).limit(1)) or 0
+
+
+def delete_some_entries(connection: Connection, first_kept_id: int) -> bool:
+    """Delete a part of the entries below an ID, so that other writers wait only briefly. False if none was left."""
+    query = select(_columns.id).where(_columns.id < first_kept_id).order_by(_columns.id)
+    if ids := connection.scalars(query.limit(_ENTRIES_PER_STATEMENT)).all():
+        connection.execute(delete(_table).where(_columns.id <= ids[-1]))
+    return bool(ids)
 
 
 def record_erasure(connection: Connection, author: Author, account: str, now_ns: int) -> None:

@@ -14,6 +14,7 @@ from proxy.features.auth.trunk_values import is_number_block, parse_fixed_contac
 from workers.provisioning.account_commands import AccountCommands, explaining_problems
 from workers.provisioning.account_names import list_meanings, remove_spaces
 from workers.provisioning.changes import WriteRequest
+from workers.provisioning.erasure import describe_remains
 from workers.provisioning.models import Alias, User, UserId
 from workers.provisioning.public_numbers import find_number_owner
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, RecordJson
@@ -24,6 +25,7 @@ from workers.storage.aliases import aliases_of
 from workers.storage.directory_rows import settings_text
 from workers.storage.subscribers import find_user, lock_user
 from workers.storage.trunk_rows import TRUNK_COLUMNS
+from workers.system.clocks import wall_ms
 
 _ALIAS_LOOKUP_METHODS: Final = (b"lookup_number", b"alias_lookup", b"find_user")
 
@@ -103,9 +105,14 @@ class UserAccount(AccountCommands):
         (self.id,) = self._written_ids
         self._report.say(f"{self.id} is added." if has_changed else f"{self.id} exists already.")
 
-    def remove(self) -> None:
-        """Remove the user with its numbers and registrations."""
-        self._delete()
+    def remove(self, erases: bool) -> None:
+        """Remove the user with its numbers and registrations, and optionally erase what is recorded about it."""
+        self._delete(erases)
+        if erases:
+            remains = self._report.fields["remains"] = describe_remains(self._config, wall_ms())
+            self._report.say("The history and the values in the change log are erased. What remains:")
+            for sentence in remains:
+                self._report.say(f"- {sentence}")
 
     def set_name(self, name: str) -> None:
         """Change the display name."""

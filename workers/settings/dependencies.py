@@ -91,7 +91,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "overload": {NOTHING: "target_ms stale_ms answers_per_second retry_after"},
     "storage": {
         NOTHING: "urls mode",
-        _DATABASE: "wait_seconds list_bytes",
+        _DATABASE: "wait_seconds list_bytes change_log_days change_log_entries",
         Requirement("a mode that stores registrations", lambda _, own: own.mode != NO_DB): "use_domain",
         Requirement("a second database in urls", lambda _, own: len(own.urls) > 1): "policy",
         Requirement(f'mode = "{WRITE_BACK}"', lambda _, own: own.mode == WRITE_BACK): "interval_seconds",

@@ -77,6 +77,12 @@ class StorageSettings(SettingsSection):
     list_bytes: Annotated[SizeInBytes, Field(ge=4_096, le=1 << 30)] = 1 << 20
     """Shared memory for each of the tables `domain`, `address` and `dialplan`."""
 
+    change_log_days: Annotated[WholeNumber, Field(ge=1, le=3_650), RELOADABLE] = 400
+    """Days after which an entry of the change log is deleted; see docs/audit.md#change-log."""
+
+    change_log_entries: Annotated[WholeNumber, Field(ge=1_000, le=20_000_000), RELOADABLE] = 2_000_000
+    """Maximum number of entries in the change log, about 300 bytes each. The oldest are deleted once an hour."""
+
     removed_settings: ClassVar[dict[str, str]] = {
         "required_tables": "delete the line; the server always waits for the tables domain and address"
     }

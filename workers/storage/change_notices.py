@@ -11,10 +11,10 @@ from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.storage import schema
 from proxy.storage.provisioned import TENANTS_TABLE
 from proxy.storage.queries import QueryKind, StorageQuery
+from proxy.storage.row_messages import LOCAL_CHANGE_NOTICE
 from workers.storage.aliases import UserAddress
 from workers.storage.row_writer import split_into_write_chunks
 
-LOCAL_CHANGE_NOTICE: Final = 0  # in place of a peer's ID
 SCAN_NOTICE: Final = StorageQuery(QueryKind.PROVISIONING_SYNC_FROM_PEER, 0, LOCAL_CHANGE_NOTICE, [b""])
 _ADDRESSES_PER_NOTICE: Final = 100
 

@@ -36,6 +36,7 @@ from proxy.storage.modes import (
 )
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery, decode_storage_query
 from proxy.storage.rejected_writes import RejectedWriteLog
+from proxy.storage.row_messages import CHANGE_LOG_PREFIX
 from proxy.storage.status import JSON_KEY_FOR_WRITTEN_DELETION_VERSIONS
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.runtime.health_problems import (
@@ -49,6 +50,7 @@ from workers.settings import replicated_data
 from workers.settings.sections import Config
 from workers.storage.cache_verification import UserCacheVerifier
 from workers.storage.cdr_tables import CdrTableWriter
+from workers.storage.change_log_keeper import ChangeLogKeeper
 from workers.storage.database import install_statement_counters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.dialog_mirror import DialogSqlMirror
@@ -199,6 +201,7 @@ class StorageProcess:
         self.directory_loader = DirectoryLoader(self.process_context, self.database_set, reads)
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
         self.provisioning_replicator = ProvisioningReplicator(self.process_context, invalidator, self.wake_fd)
+        self.change_log_keeper = ChangeLogKeeper(self.process_context, self.provisioning_replicator)
         remove_bindings = None if self.sql_only_registrar is None else self.sql_only_registrar.remove_bindings
         self.user_watch = UserWatch(self.process_context, invalidator, reads, remove_bindings)
         self.settings_writer = SettingsWriter(
@@ -214,7 +217,7 @@ class StorageProcess:
             QueryKind.RESTORE_DIALOGS: self._handle_dlg_restore_db_command,
             QueryKind.ENABLE_OR_DISABLE_DATABASE: self.enable_or_disable_database,
             QueryKind.RELOAD_GATEWAYS: self.gateway_loader.on_reload_requested,
-            QueryKind.PROVISIONING_SYNC_FROM_PEER: self.provisioning_replicator.on_peer_message,
+            QueryKind.PROVISIONING_SYNC_FROM_PEER: self._handle_replication_message,
             QueryKind.READ_DIRECTORY: self._handle_directory_lookup,
             QueryKind.REFRESH_DIRECTORY: self.directory_loader.on_refresh_request,
             QueryKind.CHANGE_USER_SETTINGS: self.settings_writer.on_change_request,
@@ -255,6 +258,7 @@ class StorageProcess:
             poll.register(fd, select.POLLIN)
         exit_fds = {process_context.stop_fd, process_context.supervisor_liveness_fd}
         process_context.heartbeat()
+        self.change_log_keeper.start()
         while True:
             self.user_watch.start()
             is_busy = self.tick(time.monotonic())
@@ -461,6 +465,12 @@ class StorageProcess:
         is_loaded = self.database_set.load_users([aor for query in queries for aor in query.fields if aor])
         for query in queries:
             self.query_handler.send_result(query, QueryStatus.ANSWERED if is_loaded else QueryStatus.UNAVAILABLE, [])
+
+    def _handle_replication_message(self, query: StorageQuery) -> None:
+        if (message := query.fields[0] or b"").startswith(CHANGE_LOG_PREFIX):
+            self.change_log_keeper.receive(query.query_id, message[len(CHANGE_LOG_PREFIX) :])
+        else:
+            self.provisioning_replicator.on_peer_message(query)
 
     def _handle_directory_lookup(self, query: StorageQuery) -> None:
         self.query_handler.send_result(query, *look_up_directory_rows(self.database_set, query))

@@ -23,6 +23,7 @@ from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
     ALL_ROWS_HASH_ANNOUNCEMENT,
     GROUP_PREFIXES,
+    LOCAL_CHANGE_NOTICE,
     ROW_SYNC_REQUEST,
     WRITTEN_ROWS,
     DatabaseSyncResponse,
@@ -34,7 +35,7 @@ from proxy.storage.row_messages import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import CLUSTERER_PSEUDO_WORKER_INDEX, InternalMessage, send_internal_message
-from workers.storage.change_notices import LOCAL_CHANGE_NOTICE, list_record_keys
+from workers.storage.change_notices import list_record_keys
 from workers.storage.circuit_breaker import DatabaseReadOnlyError, DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioning_state import ChangedKeysByTable, ProvisioningSyncState
@@ -120,6 +121,20 @@ class ProvisioningReplicator:
         self._main_compared_at = min(self._main_compared_at, time.monotonic())
         return time.monotonic() >= self._main_compared_at + _ADDED_GROUP_WAIT_S
 
+    @property
+    def is_replicating(self) -> bool:
+        """True if each node has its own database, whose rows the cluster replicates."""
+        return bool(self._sync_threads)
+
+    @property
+    def is_in_sync_with_all_peers(self) -> bool:
+        """True if every peer has announced the same users as this node has, or if nothing is replicated."""
+        return all(each.is_in_sync_with_all_peers for each in self._sync_threads[:1])
+
+    def send_to_peers(self, node: int, message: bytes) -> None:
+        """Send a message to one peer, or with `BROADCAST_NODE_ID` to all. Any thread may call this."""
+        self._post_to_main_loop(b"", (node, message))
+
     def is_copying_routes(self, now: float) -> bool:
         """Return True while the gateway tables hold only a part of a peer's change, so that they must not be loaded."""
         return any(now < each.copies_routes_until for each in self._sync_threads)
@@ -197,6 +212,7 @@ class ProvisioningSyncThread:
         self.failure_reason = ""  # for the health check; the main loop reads it
         # with a peer, since the start or the creation of a table
         self.has_caught_up_with_peer = False
+        self._peer_ids = set(process_context.config.cluster.peers)
         self.copies_routes_until = 0.0  # the main loop reads it
         self._last_error = ""  # what has interrupted replication since it last caught up
 
@@ -204,6 +220,12 @@ class ProvisioningSyncThread:
     def is_table_list_different(self) -> bool:
         """True if replication fails because a peer replicates other tables."""
         return self.failure_reason.endswith(_DIFFERENT_TABLE_LIST_TEXT)
+
+    @property
+    def is_in_sync_with_all_peers(self) -> bool:
+        """True if the last hash of every peer is this node's. Another thread reads it."""
+        hashes = dict.fromkeys(self._peer_ids, 0) | self._data_hash_by_peer
+        return {*hashes.values()} == {self._row_replication_state.record_index.overall_checksum}
 
     def receive(self, node: int, message: bytes) -> None:
         """Queue a message for the thread, unless too many are waiting."""

@@ -12,12 +12,13 @@ from functools import partial, reduce
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, delete, inspect, or_, select
+from sqlalchemy import ColumnElement, Connection, delete, inspect, or_, select, update
 
 from proxy.errors import SipherdError
 from proxy.storage import schema
 from proxy.storage.provisioned import (
     DIALPLAN_TABLE,
+    ERASED_RECORD_KEY,
     NODE_ID_BITS_IN_VERSION,
     SYNC_BUCKET_COUNT,
     ProvisionedRecordVersionAndChecksums,
@@ -63,6 +64,7 @@ _MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass 
 # Changes to existing records, such as a new password, overtake a bulk transfer if they are few and small.
 _MAX_URGENT_RECORDS: Final = 32
 _MAX_URGENT_RECORD_BYTES: Final = 1_024
+_TABLES_WITH_ERASURES: Final = (schema.subscriber_table.name, schema.dbaliases_table.name)
 _STATE_OF_UNKNOWN_RECORD: Final = ProvisionedRecordVersionAndChecksums(0, 0, 0)
 
 KeyColumnValuesPerRecord = list[list[str]]
@@ -535,10 +537,30 @@ class ProvisioningSyncState:
                 record.table, record_id, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
+        self._restore_erased_keys(response.records)
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
                 self._apply_records(self.provisioned_tables_by_name[name], response, chunk)
         return self._pop_changed_keys()
+
+    def _restore_erased_keys(self, records: Sequence[ProvisionedRecord]) -> None:
+        """Let the tombstones of erased users be sent again if a peer still has the users, as after a restore."""
+        keys = {}
+        for record in records:
+            if record.rows and record.table in _TABLES_WITH_ERASURES:
+                record_id = record_id_for_key(record.table, record.key)
+                state = self.record_index.record_states_by_table.get(record.table, {}).get(record_id)
+                if state is not None and not state.origin_node_checksum:
+                    keys[record_id] = orjson.dumps(record.key).decode()
+        columns = _replication_state_columns
+
+        def restore(connection: Connection, record_ids: Sequence[int]) -> None:
+            erased = select(columns.id).where(columns.id.in_(record_ids), columns.row_key == ERASED_RECORD_KEY)
+            for each in connection.scalars(erased).all():
+                connection.execute(update(_replication_state_table).where(columns.id == each), {"row_key": keys[each]})
+
+        for chunk in split_into_write_chunks([*keys]):
+            self.writable_database.run_in_transaction(partial(restore, record_ids=chunk))
 
     def _apply_records(
         self, table: ReplicatedSqlTable, response: DatabaseSyncResponse, records: Sequence[ProvisionedRecord]
@@ -684,12 +706,12 @@ def _loses_user_columns(table: ReplicatedSqlTable, columns: list[str], record: P
 
 
 def _prepare_replication_state_table(connection: Connection, now_ms: int) -> None:
-    """Create the tables that store the replication versions, the tenants and the rate decks, if they are missing.
+    """Create the tables that store the replication versions, and sipherd's own replicated ones, if they are missing.
 
     Also remove the entries for records that were deleted long ago, in tables that have too many of them.
     """
     own_tables = schema.provisioned_field_versions_table, schema.tenants_table, schema.rate_decks_table
-    for table in (_replication_state_table, *own_tables):
+    for table in (_replication_state_table, *own_tables, schema.change_log_table, schema.change_log_cursors_table):
         if not inspect(connection).has_table(table.name):
             table.create(connection)
     field_versions.refetch_incomplete_users(connection)

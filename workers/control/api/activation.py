@@ -14,6 +14,7 @@ from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
 from workers.control.commands.gateways import GatewayTableCommands
+from workers.control.operators import Operator
 from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -63,6 +64,11 @@ class ProvisioningChangeApplier(CommandGroup):
         with self._applying():
             if aors := aors_of(changes.addresses_to_hang_up, self._process_context.config):
                 UserCallTerminator(self._process_context).end_calls(aors)
+
+    def erase_history(self, operator: Operator, aor: str, pending: list[str]) -> None:
+        """Erase a user's history on all nodes. Raise ProvisioningChangeNotAppliedError if this node fails."""
+        with self._applying():
+            self._control_command_registry.call_as(operator, "history_erase", [aor], pending)
 
     def notify_peers(self, changes: ChangedRecords) -> None:
         """Tell the peers to update their caches. This also reaches one that is unreachable now."""

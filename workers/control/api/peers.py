@@ -20,6 +20,7 @@ from workers.provisioning.confirmation import Checksums, CommittedChange
 from workers.provisioning.edits import describe_edits
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.store import ChangedRecords
+from workers.runtime.change_log_notices import announce_entries
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PeerRequest, ask_peers, describe_failures
 from workers.runtime.storage_client import mailbox_for_storage_queries
@@ -52,6 +53,8 @@ class ClusterProvisioner(CommandGroup):
         for action, parameters in describe_edits(changes.edits):
             operator.audit(context.log, action, "OK", parameters)
         is_clustered = context.clusterer_mailbox is not None
+        if changes.erased_users or (changes.edits and is_clustered):
+            announce_entries(context, bool(changes.erased_users))
         if context.config.cluster.provisioned and is_clustered:
             self._notify_replication(changes, is_bulk)
         if is_clustered and not is_bulk:  # a peer denies a removed user at once, even if its database still has the row
@@ -67,6 +70,8 @@ class ClusterProvisioner(CommandGroup):
             if pending:
                 self._applier.notify_peers(ChangedRecords(changes.changed_users_and_aliases - changes.removed_users))
         self._applier.end_calls(changes)
+        for user in sorted(changes.erased_users):  # last, because removing the registrations adds to the history
+            self._applier.erase_history(operator, "@".join(user), pending)
         return list(dict.fromkeys(pending))
 
     def apply_import(self, changes: ChangedRecords, operator: Operator) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from workers.control.commands.auth import AccessCommands
 from workers.control.commands.b2b import B2bCommands
+from workers.control.commands.change_entries import CommandChange
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.cluster_wide import ClusterWideChange, involves_peers
 from workers.control.commands.command import (
@@ -46,6 +47,7 @@ from workers.control.number_matching import is_spaced_term
 from workers.control.operators import Operator
 from workers.control.statistics import statistic_descriptions
 from workers.control.warning_monitor import WarningMonitor
+from workers.runtime.change_log_notices import submit_edits
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import PeerRequest
 from workers.settings.config_warnings import describe_policy
@@ -145,7 +147,13 @@ class CommandRegistry(CommandGroup):
             request = PeerRequest(change[0], params, operator.name_for_peers, False, key, declaration.ends, tag)
             call = partial(self.call, name, params)
             run = ClusterWideChange(self._process_context, declaration, request, call, pending)
-            response, result = run.run_for_peer() if operator.is_peer else run.run(), "OK"
+            if operator.is_peer:  # the operator's own node writes the change log
+                response = run.run_for_peer()
+            else:
+                effect = CommandChange(self._process_context, self.call, *change, declaration.secret)
+                response = run.run()
+                submit_edits(self._process_context, operator, effect.list_edits())
+            result = "OK"
         except CommandError as error:
             result = error.code  # its text may quote a secret parameter
             raise
