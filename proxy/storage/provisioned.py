@@ -54,6 +54,8 @@ ADDED_DIALPLAN_KEY_COLUMNS: Final = ("dpid", "pr")
 ADDED_TABLE_MARK: Final = "+"
 TENANTS_TABLE: Final = "sipherd_tenants"  # replicated whenever the users are
 RATE_DECKS_TABLE: Final = "sipherd_rate_decks"  # replicated whenever any table is
+GATEWAY_ACCOUNTS_TABLE: Final = "sipherd_gateways"  # replicated together with the rate decks
+OWN_REPLICATED_TABLES: Final = (TENANTS_TABLE, RATE_DECKS_TABLE, GATEWAY_ACCOUNTS_TABLE)
 # In place of the key in an erased user's tombstone. No record has it, so the tombstone is no longer sent.
 ERASED_RECORD_KEY: Final = '["",""]'
 
@@ -67,12 +69,12 @@ class TableGroups(NamedTuple):
     main: tuple[str, ...]
     added: tuple[str, ...]
     tenants: tuple[str, ...]
-    rate_decks: tuple[str, ...]
+    carriers: tuple[str, ...]
 
 
 def group_replicated_tables(setting: Sequence[str]) -> TableGroups:
     """Split `[cluster] provisioned` into its groups."""
-    setting = [name for name in setting if name.removeprefix(ADDED_TABLE_MARK) not in (TENANTS_TABLE, RATE_DECKS_TABLE)]
+    setting = [name for name in setting if name.removeprefix(ADDED_TABLE_MARK) not in OWN_REPLICATED_TABLES]
     main = tuple(name for name in setting if not name.startswith(ADDED_TABLE_MARK))
     added = [name.removeprefix(ADDED_TABLE_MARK) for name in setting if name.startswith(ADDED_TABLE_MARK)]
     if added:
@@ -80,7 +82,8 @@ def group_replicated_tables(setting: Sequence[str]) -> TableGroups:
     if set(main) == set(DEFAULT_REPLICATED_TABLES):
         added.append(DIALPLAN_TABLE)
     tenants = (TENANTS_TABLE,) if "subscriber" in main else ()
-    return TableGroups(main, tuple(sorted(set(added) - set(main))), tenants, (RATE_DECKS_TABLE,) if main else ())
+    carriers = (RATE_DECKS_TABLE, GATEWAY_ACCOUNTS_TABLE) if main else ()
+    return TableGroups(main, tuple(sorted(set(added) - set(main))), tenants, carriers)
 
 
 def list_replicated_tables(setting: Sequence[str]) -> list[str]:

@@ -209,6 +209,21 @@ rate_decks_table = _table(
     Column("data", Text, nullable=False),
     UniqueConstraint("part_key", name="rate_deck_part_idx"),
 )
+# Not in OpenSIPS: the set, credentials and limits of rows of `dr_gateways` (`workers/storage/gateway_accounts.py`).
+gateway_accounts_table = _table(
+    "sipherd_gateways",
+    _id_column(),
+    _text_column("gwid", 64, None),
+    _text_column("gateway_set", 64),
+    _text_column("username", 128),
+    Column("password", String(256), nullable=False, server_default=""),
+    _number_column("register_seconds", 0),
+    _number_column("calls", 0),
+    _number_column("priority", 1),
+    _number_column("weight", 1),
+    Column("sources", Text, nullable=False),  # networks, separated by spaces
+    UniqueConstraint("gwid", name="gateway_account_idx"),
+)
 CHANGE_LOG_TEXT_WIDTHS: Final = {
     "tenant": 64,
     "kind": 16,

@@ -25,6 +25,7 @@ from workers.runtime.media_relays import build_media_relay_sets, iter_media_rela
 from workers.runtime.reload_outcome import ReloadOutcome
 from workers.runtime.spending import read_spending_alerts
 from workers.runtime.user_directory import open_directory_records
+from workers.settings.service import SERVICE_CARRIERS
 from workers.system.clocks import wall_ms
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
@@ -95,6 +96,17 @@ class UserDirectoryWatch:
         records = open_directory_records(self._context)
         if records is not None and (state := records.read_state()) is not None and not state.is_complete:
             yield "the user directory is full, so calls to outside numbers need the database: raise [auth] cache"
+
+
+def empty_set_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:
+    """Yield a warning for each gateway set that neither the file nor the API has given a member."""
+    definitions.reload_if_changed(context.config.gateways)
+    is_loaded = context.tables.gateways.db_load_attempts > 0
+    for name, each in definitions.gateway_sets.items() if is_loaded and context.config.control.http else ():
+        if not (each.members or each.database_table or context.config.gateways[name].members):
+            is_needed = name == SERVICE_CARRIERS and context.config.service.country
+            effect = ", so no outside call and no emergency call is possible" if is_needed else ""
+            yield f"[gateways.{name}] has no gateways{effect}: add one in the console, by the API or in the file"
 
 
 def media_relay_warnings(context: ChildProcessContext, definitions: GatewayDefinitionSource) -> Iterator[str]:

@@ -18,6 +18,7 @@ from workers.control.node_warnings import (
     TrunkRegistrationWatch,
     UserDirectoryWatch,
     cdr_copy_warnings,
+    empty_set_warnings,
     failover_warnings,
     full_table_warnings,
     media_relay_warnings,
@@ -74,6 +75,7 @@ class WarningMonitor:
     def _list_problems(self) -> list[str]:
         policy_warnings = self._policy_warnings if self._is_policy_checked else []
         node_warnings = [*failover_warnings(self._context), *cdr_copy_warnings(self._context), *self._node_warnings]
+        node_warnings += empty_set_warnings(self._context, self._gateways)  # it ends as soon as staff add a carrier
         return without_ignored(self._context.config, node_warnings + self._certificate_warnings + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:

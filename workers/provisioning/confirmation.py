@@ -20,6 +20,7 @@ from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import column_text, has_table
 from workers.storage.directory_rows import settings_text
+from workers.storage.gateway_accounts import PUBLIC_ACCOUNT_FIELDS, read_accounts
 from workers.storage.query_handlers import read_user_flags
 from workers.storage.rate_decks import list_revisions
 from workers.storage.trunk_rows import read_trunk_lists
@@ -34,7 +35,7 @@ _Address = tuple[str, str]
 class Checksums(NamedTuple):
     """Checksums of changed records, which are the same in each database that has the change."""
 
-    checksum: str = ""  # without the users' profiles, so that a peer of release 1.4 can compare it
+    checksum: str = ""  # without users' profiles and gateways' accounts, so that a peer of release 1.4 can compare it
     profile_checksum: str = ""
 
 
@@ -123,7 +124,11 @@ class CommittedChange(BaseModel):
             records += (revision and revision.id for revision in map(list_revisions(connection).get, self.record_ids))
         for resource in API_RESOURCES_BY_NAME.values():
             if resource.store_class.table_name == self.table:
-                records += map(resource.store_class(connection, config, ChangedRecords()).get, self.record_ids)
+                found = map(resource.store_class(connection, config, ChangedRecords()).get, self.record_ids)
+                records += (each and {x: each[x] for x in each if x not in PUBLIC_ACCOUNT_FIELDS} for each in found)
+        if self.table == schema.dr_gateways_table.name:
+            accounts = read_accounts(connection)
+            profiles += [repr(accounts.get(name)) for name in self.record_ids]
         return Checksums(*(blake2b(orjson.dumps(each), digest_size=16).hexdigest() for each in (records, profiles)))
 
     def has_checksums(self, found: Checksums) -> bool:

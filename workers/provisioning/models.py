@@ -7,6 +7,7 @@ Values are checked by the same functions that parse the rows when the server loa
 from __future__ import annotations
 
 from contextlib import suppress
+from ipaddress import ip_network
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -22,6 +23,7 @@ from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_l
 MAX_RECORDS_PER_BATCH_REQUEST: Final = 1_000
 _MAX_ADDRESSES_PER_GROUP: Final = 1_000  # in one group
 MAX_RULES_PER_ROUTE: Final = 100  # for one prefix
+_MAX_GATEWAY_SOURCES: Final = 256
 _MAX_INTEGER_VALUE: Final = 1_000_000
 
 HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
@@ -77,6 +79,18 @@ def _validate_socket(value: str) -> str:
     with suppress(UnknownSocketError):
         resolve_socket_to_listener(value, no_listeners)
     return value
+
+
+def _normalize_network(value: str) -> str:
+    network = ip_network(value)
+    if not network.prefixlen:
+        raise ValueError("would trust every address as this gateway: list only its own networks")
+    return str(network).removesuffix(f"/{network.max_prefixlen}")
+
+
+NetworkText = Annotated[
+    str, Field(pattern=f"^{_IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_normalize_network)
+]
 
 
 class RequestBody(BaseModel):
@@ -203,12 +217,40 @@ class AddressGroup(RequestBody):
 
 
 class Gateway(RequestBody):
-    """A carrier or PBX that routes send calls to."""
+    """A carrier or PBX, which gets calls as a member of a gateway set, or by routes."""
 
     address: Annotated[str, Field(pattern=r"^[\x21-\x7e]+$", max_length=128), AfterValidator(validate_sip_uri)] = Field(
         examples=["sip:192.0.2.50:5060"]
     )
     """Its SIP URI. `sip:` may be omitted."""
+
+    set: str = Field(default_factory=str, pattern="^[A-Za-z0-9_.-]{0,64}$", examples=["carriers"])
+    """The gateway set that it joins. The default is `carriers` under `[service]` without routing rules, else none."""
+
+    username: str = Field("", pattern=r"^(?:[A-Za-z0-9_.!~*'()&=+$/-]+(?:@[A-Za-z0-9.-]+)?)?$", max_length=128)
+    """The user name for its digest challenges."""
+
+    password: Annotated[str, Field(max_length=MAX_PASSWORD_BYTES, pattern=_PRINTABLE_REGEX)] = Field(
+        default_factory=str, json_schema_extra={"writeOnly": True}
+    )
+    """The password for `username`. If omitted, it is kept."""
+
+    register_seconds: int = Field(0, ge=0, le=86_400)
+    """Register as `username`, and request this expiry. 0: do not register."""
+
+    calls: int = Field(0, ge=0, le=_MAX_INTEGER_VALUE)
+    """The maximum number of concurrent calls. 0: unlimited."""
+
+    priority: int = Field(1, ge=0, le=_MAX_INTEGER_VALUE)
+    """The members of a set with the lowest value are tried first."""
+
+    weight: int = Field(1, ge=0, le=_MAX_INTEGER_VALUE)
+    """Its share of the calls among the members with the same priority."""
+
+    sources: Annotated[list[NetworkText], AfterValidator(_without_repeats)] = Field(
+        default_factory=list, max_length=_MAX_GATEWAY_SOURCES, examples=[["192.0.2.0/28"]]
+    )
+    """The addresses and networks from which it sends calls, besides `address`. They are trusted as this gateway."""
 
     enabled: bool = True
     """A disabled gateway receives no new calls."""
@@ -219,8 +261,8 @@ class Gateway(RequestBody):
     prefix: str = Field("", pattern=r"^(?:\+?[0-9*#]*|[A-Za-z][0-9A-Za-z+*#._-]*)$", max_length=16)
     """Digits to prepend after `strip`."""
 
-    probe: Literal["never", "while_down", "always"] = "never"
-    """When to send OPTIONS pings."""
+    probe: Literal["never", "while_down", "always"] = Field(default_factory=lambda: "never")  # type: ignore[assignment]
+    """When to send OPTIONS pings. The default is `always` for a member of a set, and else `never`."""
 
     socket: Annotated[PrintableText, AfterValidator(_validate_socket)] = Field("", max_length=128)
     """The listener to send from, such as `udp:192.0.2.10:5060`."""

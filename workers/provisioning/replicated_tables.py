@@ -8,8 +8,7 @@ from proxy.errors import SipherdError
 from proxy.storage.provisioned import (
     DEFAULT_REPLICATED_TABLES,
     DIALPLAN_TABLE,
-    RATE_DECKS_TABLE,
-    TENANTS_TABLE,
+    OWN_REPLICATED_TABLES,
     list_replicated_tables,
 )
 from workers.settings.sections import Config
@@ -18,7 +17,7 @@ from workers.storage.setup import open_database, report_database_errors
 
 def describe_missing_tables(config: Config) -> list[str]:
     """Return an error for each table that the node's database lacks, or for a database that cannot be read."""
-    standard_tables = {*DEFAULT_REPLICATED_TABLES, DIALPLAN_TABLE, TENANTS_TABLE, RATE_DECKS_TABLE}
+    standard_tables = {*DEFAULT_REPLICATED_TABLES, DIALPLAN_TABLE, *OWN_REPLICATED_TABLES}
     names = set(list_replicated_tables(config.cluster.provisioned)) - standard_tables
     if not (names and config.storage.sql_urls):
         return []

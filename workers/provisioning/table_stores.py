@@ -25,7 +25,8 @@ from proxy.registrar.domains import normalize_domain
 from proxy.shm.database_table_cache import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import encode_column_value
-from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, build_edit, compare_records
+from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, FieldChanges, build_edit, compare_records
+from workers.provisioning.gateway_fields import build_account, choose_set
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
 from workers.provisioning.prefix_search import build_prefix_query
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
@@ -39,6 +40,7 @@ from workers.provisioning.store import (
 )
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
+from workers.storage.gateway_accounts import NO_ACCOUNT, GatewayAccount, has_account_table, read_accounts, write_account
 from workers.storage.gateway_rows import read_text_column
 from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
@@ -140,12 +142,17 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
     def note_edit(self, record_id: str, entry: ApiWriteOperation[BodyT] | None) -> None:
         """Note how a write, or with None a deletion, is about to change a record."""
         old = self.get(record_id)
-        new = None if entry is None else self.rows_to_record(self.record_to_rows(entry))
-        fields = compare_records(old, new)
-        if fields or (old is None) != (new is None):
-            verb = "add" if old is None else "remove" if new is None else "change"
+        fields = self.compare_with_entry(record_id, old, entry)
+        if fields or (old is None) != (entry is None):
+            verb = "add" if old is None else "remove" if entry is None else "change"
             account = "" if self.account_prefix is None else self.account_prefix + record_id
             self.changed_records.edits.add(build_edit(verb, self.kind, record_id, account, fields))
+
+    def compare_with_entry(
+        self, record_id: str, old: RecordJson | None, entry: ApiWriteOperation[BodyT] | None
+    ) -> FieldChanges:
+        """Return the fields that a write changes in the stored record `old`."""
+        return compare_records(old, entry and self.rows_to_record(self.record_to_rows(entry)))
 
     def write_rows(self, entries: Sequence[ApiWriteOperation[BodyT]]) -> int:
         """Store records like `put`, but note no edits."""
@@ -301,7 +308,7 @@ def _parse_address(row: Row) -> AddressRow:
 
 
 class GatewayStore(SqlTableRepository[Gateway]):
-    """Reads and writes gateways in the database table `dr_gateways`."""
+    """Reads and writes gateways in the database tables `dr_gateways` and `sipherd_gateways`."""
 
     table_name = "dr_gateways"
     kind = "gateway"
@@ -311,6 +318,36 @@ class GatewayStore(SqlTableRepository[Gateway]):
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API id of the record that a `dr_gateways` row belongs to, which is the gateway name."""
         return [read_text_column(row, "gwid")]
+
+    @cached_property
+    def accounts(self) -> dict[str, GatewayAccount]:
+        """The stored accounts by gateway name."""
+        return read_accounts(self.connection)
+
+    def get(self, record_id: str) -> RecordJson | None:
+        """Return a gateway without its password, or None."""
+        record = super().get(record_id)
+        return record and record | self.accounts.get(record_id, NO_ACCOUNT).describe()
+
+    def compare_with_entry(
+        self, record_id: str, old: RecordJson | None, entry: ApiWriteOperation[Gateway] | None
+    ) -> FieldChanges:
+        """Return the fields that a write changes, among them the password."""
+        account = NO_ACCOUNT if entry is None else self._build_account(entry)
+        fields = compare_records(old, entry and self.rows_to_record(self.record_to_rows(entry)) | account.describe())
+        is_same_password = account.password == self.accounts.get(record_id, NO_ACCOUNT).password
+        return fields if is_same_password else fields | {"password": None}
+
+    def _build_account(self, entry: ApiWriteOperation[Gateway]) -> GatewayAccount:
+        return build_account(entry, self.accounts.get(entry.id, NO_ACCOUNT), self.config)
+
+    def _write_account(self, name: str, account: GatewayAccount, location: FieldPath) -> None:
+        if account != self.accounts.get(name, NO_ACCOUNT):
+            if not has_account_table(self.connection):
+                reason = f"the database has no table {schema.gateway_accounts_table.name}: run `sipherd db upgrade`"
+                raise make_http_409_error(location, reason)
+            write_account(self.connection, name, account)
+            self.accounts[name] = account
 
     def rows_to_record(self, rows: list[Row]) -> RecordJson:
         """Convert a gateway's `dr_gateways` row to the fields of its API response."""
@@ -332,6 +369,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
             raise make_invalid_value_error(
                 (*entry.location_in_batch, "address"), f"exceeds {_MAX_URI_CHARS} characters with sip:"
             )
+        probe = "always" if choose_set(body, self.config) and "probe" not in body.model_fields_set else body.probe
         row = body.model_dump(include={"address", "strip", "socket", "attrs", "description"})
         return [
             row
@@ -339,7 +377,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
                 "gwid": entry.id,
                 "state": 0 if body.enabled else gateway_rows.OPENSIPS_GATEWAY_STATE_INACTIVE,
                 "pri_prefix": body.prefix,
-                "probe_mode": _GATEWAY_PROBE_MODES.index(body.probe),
+                "probe_mode": _GATEWAY_PROBE_MODES.index(probe),
             }
         ]
 
@@ -351,13 +389,18 @@ class GatewayStore(SqlTableRepository[Gateway]):
             names.update(name for gateway in self.config.gateways.values() for name in gateway.members)
             if len(names) > MAX_GATEWAYS:
                 raise make_http_409_error((), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers")
-        return super().put(entries)
+        created_count = super().put(entries)
+        for entry in entries:
+            self._write_account(entry.id, self._build_account(entry), entry.location_in_batch)
+        return created_count
 
     def delete(self, record_id: str, error_field_path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
         if self.load_record(record_id) and (user := self._referrer_description_by_gateway.get(record_id)):
             raise make_http_409_error(error_field_path, f"gateway {record_id} is used by {user}")
-        return super().delete(record_id, error_field_path)
+        exists = super().delete(record_id, error_field_path)
+        self._write_account(record_id, NO_ACCOUNT, error_field_path)
+        return exists
 
     @cached_property
     def _referrer_description_by_gateway(self) -> dict[str, str]:

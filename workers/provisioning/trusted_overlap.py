@@ -13,6 +13,7 @@ from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.storage import schema
 from workers.settings.sections import Config
 from workers.storage.aliases import column_text
+from workers.storage.gateway_accounts import read_accounts
 
 
 def find_trusted_overlap(config: Config, address: SourceAddress, connection: Connection) -> str:
@@ -29,6 +30,9 @@ def _iter_trusted_networks(config: Config, connection: Connection) -> Iterator[t
         for name, member in gateway_set.members.items():
             for text in (_host_of(member.outbound_proxy or member.uri), *member.sources):
                 yield str(text), f"the gateway {name}"
+    for name, account in read_accounts(connection).items():
+        for text in account.sources:
+            yield text, f"the gateway {name}"
     tables = inspect(connection).get_table_names()
     if schema.dr_gateways_table.name in tables:
         for (uri,) in connection.execute(select(schema.dr_gateways_table.c.address)):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from proxy.limits import counters as counter_ids
@@ -12,10 +12,12 @@ from proxy.shm.flood_guard import FloodGuard
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.process_table import Counters
+from proxy.sip.uri import parse_uri
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateways import GatewayDefinitionSource, list_added_gateways
 from workers.runtime.logs import Log
-from workers.settings.ban_exemptions import list_ban_exemptions
+from workers.settings.ban_exemptions import list_ban_exemptions, parse_networks
 from workers.system.clocks import monotonic_ms, wall_ms
 from workers.tables.script_tables import BANS_TABLE_NAME
 
@@ -36,7 +38,7 @@ class SourceBanManager:
     def __init__(
         self,
         sources: FloodSourceTable,
-        trusted: TrustedNetworks,
+        trusted: Container[int],
         seconds: int,
         counters: Counters,
         log: Log,
@@ -108,6 +110,28 @@ class SourceBanManager:
         return True
 
 
+class _BanExemptions:
+    """The sources that are never banned: some fixed networks, and the gateways that the API has put into a set."""
+
+    def __init__(self, process_context: ChildProcessContext, networks: list[Network]) -> None:
+        self._context = process_context
+        self._fixed_networks = networks
+        self._trusted = TrustedNetworks(networks)
+        self._gateway_list_version = 0
+
+    def __contains__(self, source: object) -> bool:
+        config, table = self._context.config, self._context.tables.gateways
+        if (version := table.db_gateway_list_version) != self._gateway_list_version:
+            definitions = GatewayDefinitionSource(config.node.runtime_dir, table)
+            definitions.reload_if_changed(config.gateways)
+            if data := definitions.data_from_database:  # else the snapshot is just being replaced
+                added = [each for name in config.gateways for each in list_added_gateways(config.gateways, data, name)]
+                texts = [x for each in added for x in (parse_uri(each.uri.encode()).host.decode(), *each.sources)]
+                self._trusted = TrustedNetworks([*self._fixed_networks, *parse_networks(texts)])
+                self._gateway_list_version = version
+        return isinstance(source, int) and source in self._trusted
+
+
 def create_ban_manager(
     process_context: ChildProcessContext, also_trusted: Iterable[Network] = ()
 ) -> SourceBanManager | None:
@@ -119,7 +143,7 @@ def create_ban_manager(
     table_context = KeyValueTableContext(process_context.config.node.id, HybridClock(), wall_ms, counters)
     return SourceBanManager(
         sources,
-        TrustedNetworks((*list_ban_exemptions(process_context.config), *also_trusted)),
+        _BanExemptions(process_context, [*list_ban_exemptions(process_context.config), *also_trusted]),
         settings.remove_latency,
         counters,
         process_context.log,

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 DISPATCHER_TABLE: Final = "dispatcher"  # table whose priority only sets the failover order
 DR_GATEWAYS_TABLE: Final = "dr_gateways"  # table whose gateways are selected by routing rules
 TABLES_WITH_ONE_GATEWAY_SET: Final = {DR_GATEWAYS_TABLE, "registrant"}  # tables that form a single gateway set
+# In the snapshot, by gateway name: its set, its positional fields, and the fields of its account.
+TABLE_DATA_KEY_FOR_ACCOUNTS: Final = "accounts"
 _RECORDER_PROBE_S: Final = 5
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
 _SETTINGS_COPIED_TO_GATEWAY_ENTRY: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
@@ -155,10 +157,11 @@ def build_gateway_set_definitions(
     """Build the gateway sets from the configuration and the rows read from database tables.
 
     A gateway from a table can also be named in a `[gateways]` section. The carrier account settings
-    given there, such as credentials, then apply to it in every set read from a table.
+    given there, such as credentials, then apply to it in every set read from a table. A gateway that
+    the API has put into a set follows that set's configured members.
     """
     groups: GatewaySetsByName = {}
-    extra_fields = table_data.get("later", {})
+    extra_fields = table_data.get("later", {}) | dict(_iter_account_fields(table_data))
     has_tables = any(gateway_set.table for gateway_set in sets.values())
     configured_gateways = [item for gateway_set in sets.values() if has_tables for item in gateway_set.members.items()]
     accounts = {
@@ -173,6 +176,7 @@ def build_gateway_set_definitions(
             for name, member in gateway_set.members.items():
                 entry = gateway_entry_from_settings(name, member)
                 members += expand_pool(entry, pools) if pools and member.each_address else [entry]
+            members += list_added_gateways(sets, table_data, section_name)
             groups[section_name] = GatewaySetDefinition(*options, members=members)
             continue
         rows_by_set_id = table_data.get("groups", {}).get(section_name, {})
@@ -189,6 +193,23 @@ def build_gateway_set_definitions(
                 members.sort(key=lambda entry: entry.priority)
             groups[name] = GatewaySetDefinition(*options, gateway_set.table, int(set_id), members)
     return groups
+
+
+def _iter_account_fields(table_data: Mapping[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    for name, (_, _, fields) in table_data.get(TABLE_DATA_KEY_FOR_ACCOUNTS, {}).items():
+        yield name, fields | {"sources": tuple(fields["sources"])}
+
+
+def list_added_gateways(
+    sets: Mapping[str, settings.GatewaySetSettings], table_data: Mapping[str, Any], set_name: str
+) -> list[GatewayEntry]:
+    """Return the gateways that the API has put into a set, by name. A member in the file replaces one of its name."""
+    accounts = table_data.get(TABLE_DATA_KEY_FOR_ACCOUNTS, {})
+    return [
+        GatewayEntry(*accounts[name][1])._replace(**fields)
+        for name, fields in sorted(_iter_account_fields(table_data))
+        if accounts[name][0] == set_name and not any(name in each.members for each in sets.values())
+    ]
 
 
 def _send_through(entry: GatewayEntry, member: settings.GatewaySettings | None) -> GatewayEntry:

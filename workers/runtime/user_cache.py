@@ -147,7 +147,9 @@ def _request_cached_table_reload(process_context: ChildProcessContext, table: st
         send_internal_message(
             process_context, worker, InternalMessage.RELOAD_CACHED_TABLE, bytes((CACHED_TABLE_ID_BY_NAME[table],))
         )
-    elif table == RATE_DECKS_TABLE or any(each.table == DR_GATEWAYS_TABLE for each in gateway_sets):
+    elif (gateway_sets and table in (RATE_DECKS_TABLE, DR_GATEWAYS_TABLE)) or any(
+        each.table == DR_GATEWAYS_TABLE for each in gateway_sets
+    ):
         query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
         if not mailbox_for_storage_queries(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import ip_network
 
@@ -18,7 +19,13 @@ def list_ban_exemptions(config: Config) -> list[Network]:
     for cluster in config.cluster.clusters:
         hosts += [peer.host for peer in cluster.peers.values()]
         hosts += [tag.address for tag in cluster.tags.values() if tag.address]
-    for host in hosts:
-        with suppress(ValueError):  # a host name
-            networks.append(ip_network(host.strip("[]")))
+    return networks + parse_networks(hosts)
+
+
+def parse_networks(texts: Iterable[str]) -> list[Network]:
+    """Return the addresses and networks among some texts, without the host names."""
+    networks = []
+    for text in texts:
+        with suppress(ValueError):
+            networks.append(ip_network(text.strip("[]")))
     return networks

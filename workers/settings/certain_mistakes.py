@@ -22,6 +22,7 @@ from workers.settings.own_database import is_on_one_machine, leaves_replication_
 from workers.settings.replicated_data import CLUSTER_CONTENTS_SCRIPT_TABLES
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
+from workers.settings.service import SERVICE_CARRIERS
 from workers.system import keepalived
 
 # Every token and webhook secret that the manual of a released version shows.
@@ -102,8 +103,8 @@ def _find_service_mistakes(config: Config) -> Iterator[SettingProblem]:
         if "service" in config.model_fields_set:
             yield ("service",), '[service] needs your country, as in country = "US"'
         return
-    carriers = config.gateways.get("carriers")
-    if carriers is None or not (carriers.members or carriers.table):
+    carriers = config.gateways[SERVICE_CARRIERS]
+    if not (carriers.members or carriers.table or config.control.http):  # the API and the console can add one
         example = '[gateways.carriers.members] with a line such as north = { uri = "sip:203.0.113.1" }'
         yield ("service",), f"[service] cannot route emergency calls without a carrier: add {example}"
     if is_bundled_policy(config.routing.script):

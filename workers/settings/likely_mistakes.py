@@ -20,7 +20,7 @@ _TLS_PORT: Final = 5061
 def find_likely_mistakes(config: Config) -> Iterator[str]:
     """Yield a warning for each combination of settings that is a common mistake."""
     for set_name, gateway_set in config.gateways.items():
-        if not gateway_set.members and not gateway_set.table:
+        if not (gateway_set.members or gateway_set.table or config.control.http):  # the API can add members
             yield f"[gateways.{set_name}] has no gateways: add [gateways.{set_name}.members] or table"
         if gateway_set.order == "listed" and any(each.weight != 1 for each in gateway_set.members.values()):
             remedy = "remove order, and give a spare gateway priority = 2"

@@ -24,6 +24,7 @@ from workers.settings.replicated_data import REPLICATED_DATA_KINDS
 from workers.settings.routing import HttpLookupSettings, ResolverSettings, RoutingSettings, TaskSettings
 from workers.settings.script_tables import TableName, TableSettings
 from workers.settings.service import (
+    SERVICE_CARRIERS,
     SERVICE_POLICY,
     SERVICE_PROFILES,
     SERVICE_RECORDS_PER_AOR,
@@ -131,6 +132,8 @@ class Config(SettingsSection):
         if "enabled" not in self.auth.model_fields_set:
             self._apply_default("auth", "enabled", True)
         self._apply_default("dialog", "profiles", tuple(dict.fromkeys((*self.dialog.profiles, *SERVICE_PROFILES))))
+        if SERVICE_CARRIERS not in self.gateways:  # the API may add its members
+            vars(self)["gateways"] = self.gateways | {SERVICE_CARRIERS: GatewaySetSettings()}
         table = self.tables.get(SERVICE_TABLE, TableSettings())
         capacity = table.compute_capacity(self.location.capacity, SERVICE_RECORDS_PER_AOR)
         defaults = {"seconds": table.seconds or SERVICE_TABLE_SECONDS, "capacity": capacity}

@@ -21,6 +21,7 @@ from workers.settings.value_types import SettingsSection, WholeNumber
 SERVICE_POLICY: Final = Path(__file__).resolve().parents[2] / "sipherd" / "service" / "policy.py"
 # What the service needs in other sections. Release 1.4's tutorial has stored the same names.
 SERVICE_PROFILES: Final = ("caller", "emergency_caller")
+SERVICE_CARRIERS: Final = "carriers"
 SERVICE_TABLE: Final = "spent"
 SERVICE_TABLE_SECONDS: Final = 90_000
 SERVICE_RECORDS_PER_AOR: Final = 3  # two totals, and the habits
@@ -73,8 +74,8 @@ _DialString = Annotated[StrictStr, AfterValidator(_validate_dial_string)]
 
 
 class ServiceSettings(SettingsSection):
-    """The built-in telephone service; see docs/service.md. It switches on `[auth]` and `[dialog]`, and needs the
-    gateway set `carriers`.
+    """The built-in telephone service; see docs/service.md. It switches on `[auth]` and `[dialog]`, and calls through
+    the gateway set `carriers`.
     """
 
     country: Annotated[StrictStr, AfterValidator(_validate_country), Field(examples=["US"]), RELOADABLE] = ""

@@ -28,7 +28,7 @@ from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
+from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLE_DATA_KEY_FOR_ACCOUNTS, gateway_snapshot_path
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
 from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, may_have_rate_decks
 from workers.runtime.recurrence import parse_timerec
@@ -37,6 +37,7 @@ from workers.settings.sections import Config
 from workers.storage import kamailio_lcr, kamailio_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.gateway_accounts import read_accounts
 from workers.storage.gateway_rows import GatewayRowParser, GatewayRowProblem, Row, read_text_column
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
@@ -212,19 +213,22 @@ class GatewayTableLoader:
     def _load_from(self, database: Database, configured_tables: ConfiguredGatewayTables) -> None:
         config, log = self._process_context.config, self._process_context.log
         tables = database.run_in_transaction(lambda each: _read_gateway_tables(each, configured_tables, config))
-        previous_decks = self._list_published_decks()
+        previous = self._read_published_metadata()
+        previous_decks = previous.get(TABLE_DATA_KEY_FOR_DECKS, {})
         decks = update_rate_files(database, config.node.runtime_dir, previous_decks, log)
-        if not (configured_tables.has_tables or decks or previous_decks or self._has_had_reload_request):
+        has_accounts = any(each.get(TABLE_DATA_KEY_FOR_ACCOUNTS) for each in (previous, tables.snapshot_metadata))
+        if not (
+            configured_tables.has_tables or decks or previous_decks or has_accounts or self._has_had_reload_request
+        ):
             return  # most nodes need no snapshot
         self._write_snapshot(tables.encoded_routing_rules, tables.snapshot_metadata | {TABLE_DATA_KEY_FOR_DECKS: decks})
         remove_rate_files(config.node.runtime_dir, {*decks.values(), *previous_decks.values()})
-        if configured_tables.has_tables:
+        if configured_tables.has_tables or has_accounts:
             self._log_loaded_tables(tables)
 
-    def _list_published_decks(self) -> dict[str, str]:
-        """Return the revision IDs in the current snapshot, by carrier."""
+    def _read_published_metadata(self) -> dict[str, Any]:
         snapshots = self._route_snapshots_kept_open
-        return orjson.loads(snapshots[-1].encoded_metadata).get(TABLE_DATA_KEY_FOR_DECKS, {}) if snapshots else {}
+        return orjson.loads(snapshots[-1].encoded_metadata) if snapshots else {}
 
     def _log_loaded_tables(self, loaded_tables: LoadedGatewayTables) -> None:
         parser = loaded_tables.row_parser
@@ -373,8 +377,32 @@ def _read_gateway_tables(
     metadata["later"] = {
         entry.name: entry.non_empty_optional_fields for entry in loaded_entries if entry.non_empty_optional_fields
     }
+    accounts = metadata[TABLE_DATA_KEY_FOR_ACCOUNTS] = _read_accounts(connection, reader, sets, groups)
     metadata |= {"times": reader.routing_rule_time_conditions, "read_at": int(time.time())}
-    return LoadedGatewayTables(reader, len(loaded_entries), rules, metadata)
+    return LoadedGatewayTables(reader, len(loaded_entries) + (0 if is_routed else len(accounts)), rules, metadata)
+
+
+def _read_accounts(
+    connection: Connection,
+    reader: GatewayRowParser,
+    sets: Mapping[str, GatewaySetSettings],
+    groups: Mapping[str, Mapping[int, list[GatewayEntry]]],
+) -> dict[str, tuple[str, GatewayEntry, dict[str, Any]]]:
+    """Return the set, the `dr_gateways` row and the account's fields of each gateway that has an account."""
+    if not (accounts := read_accounts(connection)):
+        return {}
+    parsed = next((groups[name] for name, each in sets.items() if each.table == DR_GATEWAYS_TABLE), None)
+    if parsed is None:
+        rows = [row for row in _iter_table_rows(connection, DR_GATEWAYS_TABLE) if row.get("gwid") in accounts]
+        parsed = reader.parse_gateway_sets(DR_GATEWAYS_TABLE, rows)
+    result = {}
+    for entry in parsed.get(0, ()):
+        if account := accounts.get(entry.name):
+            result[entry.name] = account.set, entry, account.list_entry_fields(entry) | {"probing": entry.probing}
+            if account.set and (account.set not in sets or sets[account.set].table):
+                reason = f"{entry.name} is in no set, because there is no [gateways.{account.set}] with members"
+                reader.warnings.append(GatewayRowProblem(DR_GATEWAYS_TABLE, entry.number, reason))
+    return result
 
 
 def describe_invalid_rows(url: str, config: Config) -> list[str]:
@@ -392,7 +420,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
         if "dialplan" in kamailio.existing_tables:
             skipped_rows += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
         configured_tables = configured_gateway_tables(config)
-        if configured_tables.has_tables:
+        if configured_tables.has_tables or config.gateways:
             reader = _read_gateway_tables(connection, configured_tables, config).row_parser
             skipped_rows += reader.errors
             row_warnings = reader.warnings

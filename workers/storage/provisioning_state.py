@@ -20,6 +20,7 @@ from proxy.storage.provisioned import (
     DIALPLAN_TABLE,
     ERASED_RECORD_KEY,
     NODE_ID_BITS_IN_VERSION,
+    OWN_REPLICATED_TABLES,
     SYNC_BUCKET_COUNT,
     ProvisionedRecordVersionAndChecksums,
     ProvisioningChecksumIndex,
@@ -710,7 +711,7 @@ def _prepare_replication_state_table(connection: Connection, now_ms: int) -> Non
 
     Also remove the entries for records that were deleted long ago, in tables that have too many of them.
     """
-    own_tables = schema.provisioned_field_versions_table, schema.tenants_table, schema.rate_decks_table
+    own_tables = schema.provisioned_field_versions_table, *(schema.METADATA.tables[x] for x in OWN_REPLICATED_TABLES)
     for table in (_replication_state_table, *own_tables, schema.change_log_table, schema.change_log_cursors_table):
         if not inspect(connection).has_table(table.name):
             table.create(connection)

@@ -10,7 +10,7 @@ from typing import Final
 from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
-from proxy.storage.provisioned import RATE_DECKS_TABLE, TENANTS_TABLE
+from proxy.storage.provisioned import GATEWAY_ACCOUNTS_TABLE, RATE_DECKS_TABLE, TENANTS_TABLE
 from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
@@ -60,7 +60,8 @@ class RowCacheInvalidator:
             config.media.table,
             *(gateway.table for gateway in config.gateways.values()),
         }
-        if gateway_tables & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
+        names = {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}
+        if gateway_tables & names or (config.gateways and changes.keys() & {DR_GATEWAYS_TABLE, GATEWAY_ACCOUNTS_TABLE}):
             self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         self._directory_loader.mark_changed((TENANT_NAME, key[-1]) for key in changes.get(TENANTS_TABLE, ()) if key)
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():

@@ -9,7 +9,6 @@ from typing import Final
 
 from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.shm.node_health import read_health_indicator
-from proxy.storage.provisioned import RATE_DECKS_TABLE
 from workers.control.api.hang_up import UserCallTerminator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
@@ -17,7 +16,6 @@ from workers.control.commands.gateways import GatewayTableCommands
 from workers.control.operators import Operator
 from workers.provisioning.store import ChangedRecords
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.rate_tables import may_have_rate_decks
 from workers.runtime.revoked_bindings import BindingRevoker, aors_of
@@ -95,12 +93,8 @@ class ProvisioningChangeApplier(CommandGroup):
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
                 refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
-        elif table == RATE_DECKS_TABLE:
-            if may_have_rate_decks(process_context.config):
-                GatewayTableCommands(process_context).reload_tables()
-                refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
-        elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in process_context.config.gateways.values()):
-            self._control_command_registry.call("dr_reload", {})
+        elif may_have_rate_decks(process_context.config):  # gateways, routes and decks are loaded together
+            GatewayTableCommands(process_context).reload_tables()
             refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:

@@ -29,6 +29,7 @@ from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.settings.sections import Config
 from workers.storage.aliases import has_table
+from workers.storage.gateway_accounts import read_accounts
 from workers.storage.rate_decks import (
     DeckRevision,
     EncodedDeck,
@@ -89,7 +90,7 @@ def _list_carrier_names(connection: Connection, config: Config) -> set[str]:
         for column in (schema.dr_gateways_table.c.gwid, schema.dr_carriers_table.c.carrierid):
             if has_table(connection, column.table):
                 names.update(connection.scalars(select(column)))
-    return names - {""}
+    return names.union(read_accounts(connection)) - {""}
 
 
 def prepare_import(

@@ -64,8 +64,8 @@ def test_tables_are_found_and_nothing_else(tmp_path, argument, read, written):
     ],
 )
 def test_settings_of_older_versions_keep_their_main_group(setting, main, added):
-    own_tables = "sipherd_tenants", "sipherd_rate_decks"
-    assert group_replicated_tables(setting) == (main, added, *((name,) if main else () for name in own_tables))
+    own_tables = ("sipherd_tenants",), ("sipherd_rate_decks", "sipherd_gateways")
+    assert group_replicated_tables(setting) == (main, added, *(names if main else () for names in own_tables))
 
 
 @pytest.mark.parametrize(

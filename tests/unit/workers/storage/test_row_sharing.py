@@ -21,6 +21,7 @@ from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.storage.provisioned import SYNC_BUCKET_COUNT, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
+    LOCAL_CHANGE_NOTICE,
     DatabaseSyncResponse,
     decode_database_sync_message,
     encode_checksum_announcement,
@@ -36,7 +37,7 @@ from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_ke
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning, provisioning_state
-from workers.storage.change_notices import LOCAL_CHANGE_NOTICE, build_notices
+from workers.storage.change_notices import build_notices
 from workers.storage.change_token import read_change_token
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
