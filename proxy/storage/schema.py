@@ -365,7 +365,7 @@ dr_rules_table = _table(
 
 
 def _index_prefix_for_like(index: Index, connection: Connection, **_: object) -> None:
-    """Let PostgreSQL use the index for LIKE. As an argument of `Index`, this would always import that slow dialect."""
+    """Make the index usable for PostgreSQL's LIKE. An argument of `Index` would always import that slow dialect."""
     if connection.dialect.name == POSTGRESQL:
         index.dialect_kwargs["postgresql_ops"] = {"prefix": "varchar_pattern_ops"}
 

@@ -115,7 +115,7 @@ def suspend_user(user: str, end_calls: bool, as_json: bool, config: Path) -> Non
 
 @register_subcommand("user resume", SIP_USER_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
 def resume_user(user: str, as_json: bool, config: Path) -> None:
-    """Let a suspended user register and call again."""
+    """End a user's suspension, so that the user can register and call again."""
     with _opening_account(user, as_json, config) as account:
         account.load().resume()
 
@@ -203,7 +203,7 @@ def remove_number(user: str, number: str, as_json: bool, config: Path) -> None:
 
 @register_subcommand("user add-address", SIP_USER_ARGUMENT, _ADDRESS_ARGUMENT, JSON_ARGUMENT, CONFIG_ARGUMENT)
 def add_address(user: str, address: str, as_json: bool, config: Path) -> None:
-    """Let a source address authenticate a user without a password. Exit status 1 if another user has it."""
+    """Add a source address that authenticates a user without a password. Exit status 1 if another user has it."""
     with _opening_account(user, as_json, config) as account:
         account.load().add_address(address)
 

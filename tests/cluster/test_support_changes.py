@@ -94,10 +94,19 @@ def expect_failure(phone, invite):
     return response.status
 
 
-def test_carrier_is_added_by_one_request(pair, tmp_path):
-    def north(node):
-        return next(each for each in node.ctl("gateway_list")["Gateways"] if each["name"] == "north")
+def accept_registration(carrier, username):
+    challenge = 'WWW-Authenticate: Digest realm="north", nonce="1"\r\n'
+    carrier.respond(carrier.expect(method="REGISTER"), 401, "Unauthorized", headers=challenge)
+    request = carrier.expect(method="REGISTER")
+    assert f'username="{username}"' in request.get("Authorization")
+    carrier.respond(request, 200, "OK", headers="Expires: 600\r\n")
 
+
+def north(node):
+    return next(each for each in node.ctl("gateway_list")["Gateways"] if each["name"] == "north")
+
+
+def test_carrier_is_added_by_one_request(pair, tmp_path):
     put(pair, "users/alice@example.com", password=PASSWORD, number="+13125550100")
     wait_for(lambda: "no emergency call is possible" in str(pair.active.ctl("warnings")))
     server = pair.active.host, pair.active.port
@@ -115,11 +124,7 @@ def test_carrier_is_added_by_one_request(pair, tmp_path):
         )
         edge.send(invite := edge.build_invite("+13125550111"))
         assert expect_failure(edge, invite) == 404  # another caller would be challenged
-        challenge = 'WWW-Authenticate: Digest realm="north", nonce="1"\r\n'
-        carrier.respond(carrier.expect(method="REGISTER"), 401, "Unauthorized", headers=challenge)
-        request = carrier.expect(method="REGISTER")
-        assert 'username="acct"' in request.get("Authorization")
-        carrier.respond(request, 200, "OK", headers="Expires: 600\r\n")
+        accept_registration(carrier, "acct")
         for _ in range(300):
             edge.send(edge.build_request("OPTIONS", "sip:example.com"))
         (tmp_path / "deck.csv").write_text("prefix,price\n1,0.01\n")

@@ -1,19 +1,29 @@
-"""The change log in each kind of database, without a server."""
+"""The change log, and the writes that it records, in each kind of database and without a server."""
 
 from __future__ import annotations
 
+import re
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import ANY, Mock
+
+import orjson
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 from sqlalchemy import text
+from sqlalchemy.engine import make_url
 
 from proxy.errors import SipherdError
 from proxy.features.auth.user_settings import SettingsSchema
+from proxy.storage.row_messages import LOCAL_CHANGE_NOTICE
 from tests.storage.conftest import only_on
 from workers.provisioning.alias_csv import AliasImport
 from workers.provisioning.change_log import list_changes
 from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.csv_import import count_outcomes, describe_problem
 from workers.provisioning.edits import PlainAuthor, describe_edits
+from workers.provisioning.erasure import describe_remains
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 from workers.provisioning.route_csv import RouteImport
@@ -21,7 +31,12 @@ from workers.provisioning.store import ApiWriteOperation, ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.provisioning.user_csv import UserImport
 from workers.provisioning.user_stores import UserStore
+from workers.runtime.gateways import build_gateway_set_definitions
 from workers.settings.sections import Config
+from workers.storage import change_log_batches as batches
+from workers.storage.change_log_keeper import ChangeLogKeeper
+from workers.storage.database import make_engine
+from workers.storage.gateway_tables import _read_gateway_tables, _to_snapshot_tuple, configured_gateway_tables
 
 ANN, BOB, NUMBER = "ann@a.example", "bob@b.example", "+12125550100"
 ANNA = PlainAuthor("anna", "192.0.2.7", "api")
@@ -36,6 +51,7 @@ class Settings(BaseModel):
     pin: SecretStr = SecretStr("")
     key: str = Field("", json_schema_extra={"writeOnly": True})
     mailbox: Mailbox = Mailbox()
+    members: tuple[str, ...] = ()
 
 
 class Records:
@@ -191,3 +207,118 @@ def test_large_changes_take_bounded_space(records, url, rows):
     old, new = records.summarize(kind="address group")[1][2]["addresses"]
     assert ([each["ip"] for each in old], new) == (["10.0.0.0"], [])
     assert max(len(row["fields"]) for row in rows("SELECT fields FROM sipherd_changes")) < 1_000
+
+
+@only_on("sqlite")
+def test_new_member_of_a_group_must_exist(records):
+    records.config = Config.model_validate({"node": {"domains": ["a.example"]}, "service": {"country": "US"}})
+    records.put("users/101@a.example", no_password=True)
+    records.put("aliases/102@a.example", user="101@a.example")
+    with pytest.raises(ApiProblem, match=r"settings\.members: 103 is no extension"):
+        records.put("users/500@a.example", no_password=True, settings={"members": ["101", "103"]})
+    records.put("users/500@a.example", no_password=True, force=True, settings={"members": ["103"]})
+    records.put("users/500@a.example", settings={"members": ["103", "101", "102"]})
+
+
+def test_keeper_stores_commands_and_deletes_the_oldest_entries(records, engine):
+    storage = records.config.storage.model_copy(update={"change_log_entries": 2_100})
+    context = SimpleNamespace(config=records.config.model_copy(update={"storage": storage}), log=Mock())
+    keeper = ChangeLogKeeper(context, SimpleNamespace(is_replicating=False, is_in_sync_with_all_peers=True))
+
+    def add(count, days_ago):
+        notice = {"author": tuple(ANNA), "edits": [("ul_rm", ANN, "command", ANN)] * count}
+        keeper.receive(
+            LOCAL_CHANGE_NOTICE, orjson.dumps(notice | {"at_ns": time.time_ns() - days_ago * 86_400 * 10**9})
+        )
+
+    def expire(hours):
+        for _ in range(5):  # the notices, and each task
+            if not keeper._inbox.empty() or min(keeper._due_at_by_task.values()) <= time.monotonic() + hours * 3_601:
+                keeper.run_step(time.monotonic() + hours * 3_601)
+        return len(records.page(limit=9_999).items)
+
+    add(2_500, 401), add(10, 399)
+    assert expire(1) == 10
+    add(2_200, 1)
+    assert (expire(3), records.page(limit=9_999).items[-1]["at_ms"] > time.time() * 1_000 - 2 * 86_400_000) == (
+        2_100,
+        True,
+    )
+    for database in keeper._databases:
+        database.close()
+
+
+def test_databases_copy_each_others_entries_and_erasures(records, new_url, tmp_path):
+    other_url = new_url(True)
+    other = Records(make_engine(make_url(other_url)), other_url, tmp_path)
+
+    def copy(source, target):
+        """Return the number of batches."""
+        with source.engine.begin() as sender, target.engine.begin() as receiver:
+            while batches.create_batch(sender, time.time_ns())[0]:
+                pass
+            count = 0
+            while (cursor := batches.read_cursor(receiver, 1)) < batches.read_last_batch(sender):
+                response = orjson.loads(orjson.dumps(batches.read_batch(sender, cursor)))
+                assert batches.store_batch(receiver, 1, response, time.time_ns())
+                assert not batches.store_batch(receiver, 1, response, time.time_ns())  # a retransmission
+                count += 1
+        return count
+
+    other.put(f"users/{ANN}", no_password=True, display_name="Smith")
+    other.put(f"users/{BOB}", no_password=True)
+    content = "username,ha1\n" + "".join(f"{number},none\n" for number in range(1_000, 1_600))
+    records.write(UserImport(TableFile(content.encode()), records.config).build_request())
+    records.delete(f"users/{ANN}", erases=True)
+    assert [copy(*each) for each in [(other, records), (records, other)] * 3][-2:] == [0, 0]
+    entries = records.page(limit=999).items
+    assert (len(entries), "Smith" in str(entries), entries) == (603, False, other.page(limit=999).items)
+
+
+@only_on("sqlite")
+def test_remains_follow_from_the_settings_and_the_rotation(records, tmp_path):
+    log = "/var/lib/sipherd/sipherd.log"
+    config = Config.model_validate({"log": {"file": log}, "dialog": {"cdr_file": "/cdr.jsonl", "cdr_copy_days": 30}})
+    assert f"{log} until you delete them" in str(describe_remains(config, 0, tmp_path))
+    for name in ("etc/logrotate.d/sipherd", "etc/systemd/system/timers.target.wants/sipherd-backup.timer"):
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_bytes((Path(__file__).parents[2] / "conf/sipherd.logrotate").read_bytes())
+    dates = re.findall(r"\d{4}-\d\d-\d\d", str(describe_remains(config, 0, tmp_path)))
+    assert dates == ["1970-01-31", "1970-01-08", "1970-01-16", "1971-02-05"]  # copies, backups, log, change log
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"password": "x"}, "password: needs a username"),
+        ({"register_seconds": 60}, "register_seconds: needs a username"),
+        ({"username": "a"}, "password: is required"),
+        ({"set": "rules"}, r"set: the configuration has no \[gateways.rules\] with members; it has: out"),
+        ({"calls": 5}, r"id: north is defined in \[gateways.out.members\]"),
+    ],
+)
+@only_on("sqlite")
+def test_gateway_account_that_could_not_take_effect_is_rejected(records, fields, error):
+    sets = {"rules": {"table": "dr_gateways"}, "out": {"members": {"north": {"uri": "sip:192.0.2.1"}}}}
+    records.config = Config.model_validate({"gateways": sets})
+    with pytest.raises(ApiProblem, match=error):
+        records.put("gateways/north", address="192.0.2.1", **fields)
+    records.put("gateways/north", address="192.0.2.1")  # for routes, with the member's credentials
+
+
+def test_gateway_account_is_loaded_for_its_set_and_for_routes(records, engine):
+    records.config = Config.model_validate({"gateways": {"rules": {"table": "dr_gateways"}, "out": {}}})
+    fields = {"address": "192.0.2.1", "set": "out", "username": "a", "sources": ["192.0.2.8/30"]}
+    records.put("gateways/west", password="hush ", **fields)
+    records.put("gateways/west", calls=5, **fields)
+    records.put("gateways/plain", address="192.0.2.2")
+    with engine.begin() as connection:
+        tables = _read_gateway_tables(connection, configured_gateway_tables(records.config), records.config)
+    data = orjson.loads(
+        orjson.dumps(tables.snapshot_metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
+    )
+    sets = build_gateway_set_definitions(records.config.gateways, data)
+    (west,) = sets["out"].members
+    assert (west.password, west.calls, west.sources, west.aor) == ("hush ", 5, ("192.0.2.8/30",), "sip:a@192.0.2.1")
+    assert sets["rules"].members == [west, ANY]
+    assert records.summarize(account="west", kind="gateway")[1] == ("change gateway", "west", {"calls": (0, 5)})

@@ -1,4 +1,4 @@
-"""What the `sipherd user` and `sipherd tenant` commands have in common. They need neither the API nor a server."""
+"""The shared parts of the `sipherd user` and `sipherd tenant` commands. They need neither the API nor a server."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class WriteRequest:
     check_settings: SettingsCheck | None = None  # needed if a record has settings
     on_progress: ProgressCallback | None = None
     erases: bool = False  # also erase the history and the logged values of the deleted users, even of earlier ones
-    checks_domains: bool = True  # False accepts new users and aliases in domains that are not served
+    checks_references: bool = True  # False accepts domains that are not served, and group members that do not exist
 
 
 class WriteCounts(NamedTuple):
@@ -56,7 +56,7 @@ def write_records(connection: Connection, config: Config, write: WriteRequest, c
     with recording_edits(connection, changes) as now_ms:
         store = write.store_class(connection, config, changes)
         store.check_settings, store.on_progress = write.check_settings, write.on_progress
-        store.checks_domains = write.checks_domains
+        store.checks_references = write.checks_references
         store.now_ms = now_ms
         write.records_to_put = store.resolve_ids(write.records_to_put)
         if write.is_create_only:

@@ -180,10 +180,10 @@ class CsvImport(ABC):
         return warnings
 
     def build_request(self) -> WriteRequest:
-        """Return the write of all rows. It accepts domains that are not served, because `warnings` names them."""
+        """Return the write of all rows. It accepts domains and group members that may be added later."""
         write = self._build_request()
         write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
-        write.checks_domains = False
+        write.checks_references = False
         return write
 
     def write_to_database(self, url: str, changes: ChangedRecords, is_dry_run: bool = False) -> dict[str, int]:

@@ -69,7 +69,7 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
     table_name: ClassVar[str]
     check_settings: SettingsCheck | None = None  # None if the policy declares no settings
     on_progress: ProgressCallback | None = None
-    checks_domains = True
+    checks_references = True
     now_ms = 0  # the time of a write
 
     def __init__(self, connection: Connection, config: Config, changed_records: ChangedRecords) -> None:

@@ -22,7 +22,7 @@ from workers.provisioning.tenant_store import read_tenant
 from workers.provisioning.trusted_overlap import find_trusted_overlap
 from workers.provisioning.user_stores import AliasStore, UserStore
 from workers.storage.aliases import aliases_of
-from workers.storage.directory_rows import settings_text
+from workers.storage.directory_rows import find_presented_number, settings_text
 from workers.storage.subscribers import find_user, lock_user
 from workers.storage.trunk_rows import TRUNK_COLUMNS
 from workers.system.clocks import wall_ms
@@ -61,7 +61,7 @@ class UserAccount(AccountCommands):
         report = {"user": self.id, **{name: self._record[name] for name in ("suspended", "pbx", "algorithms")}}
         report |= {name: self._record[name] for name in ("display_name", "tenant_suspended") if self._record[name]}
         tenant = self._read(lambda connection: read_tenant(connection, address[1]))
-        if (number := self._record["number"] or tenant.number) not in ("", address[0]):
+        if (number := find_presented_number(address[0], self._record["number"], tenant)) not in ("", address[0]):
             report["presented_number"] = number
         report["numbers"] = sorted(map("@".join, aliases))
         report |= {column: self._record[column] for column in TRUNK_COLUMNS if self._record[column]}

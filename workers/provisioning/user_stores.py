@@ -54,7 +54,7 @@ from workers.storage.aliases import (
     owned_by,
     read_rows_by_name,
 )
-from workers.storage.directory_rows import choose_public_number, read_display_name, settings_text
+from workers.storage.directory_rows import choose_public_number, find_presented_number, read_display_name, settings_text
 from workers.storage.password_fingerprints import compute_fingerprint, is_password_revoked
 from workers.storage.query_handlers import (
     ALL_SUBSCRIBERS_QUERY,
@@ -77,6 +77,7 @@ _subscriber_table_columns, _dbaliases_table_columns = (schema.subscriber_table.c
 _SQL_TYPE_BY_COLUMN: Final = {"display_name": "VARCHAR(64)", "public_number": "VARCHAR(64)"} | dict.fromkeys(
     USER_FLAGS, "SMALLINT"
 )
+_MEMBERS_SETTING: Final = "members"  # of the service's ring and hunt groups
 _PLAIN_COLUMNS: Final = (*_SQL_TYPE_BY_COLUMN, *TRUNK_COLUMNS)
 _SELECT_ALIAS: Final = select(schema.dbaliases_table).where(
     _dbaliases_table_columns.alias_username == bindparam("name"),
@@ -211,7 +212,7 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
 
     def _require_served_domain(self, entry: ApiWriteOperation[Any]) -> None:
         """Raise ApiProblem for a new record in a domain that is not served, because no request would reach it."""
-        if self.checks_domains and not entry.body.force:
+        if self.checks_references and not entry.body.force:
             domain = _split_user_id(entry.id)[1]
             if not self._served_domains.is_local_host(domain.encode()):
                 reason = f"domain {domain} is not served: correct it, or {UNSERVED_DOMAIN_REMEDY}, or force it"
@@ -237,6 +238,7 @@ class UserStore(_NamedRecordStore[User]):
         self._users_with_new_addresses: set[UserAddress] = set()
         self._number_by_id: dict[str, str] = {}  # the chosen ones
         self._revoked_users: list[UserAddress] = []
+        self._new_members: list[tuple[ApiWriteOperation[User], list[str]]] = []
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return a user without its credentials."""
@@ -269,6 +271,7 @@ class UserStore(_NamedRecordStore[User]):
             self._require_served_domain(entry)
         _reject_taken_numbers(self.connection, added)
         self._add_numbers(entries)
+        self._require_members()
         self._note_effects(entries)
         return len(added)
 
@@ -289,6 +292,8 @@ class UserStore(_NamedRecordStore[User]):
             )
             values |= {"settings": settings} if changed else {}
             fields |= changed
+            if self.config.service.country and (members := changed.get(f"settings.{_MEMBERS_SETTING}")):
+                self._new_members.append((entry, [each for each in members[1] or () if each not in (members[0] or ())]))
         if column := next((each for each in values if each not in row), None):
             reason = subscribers.describe_missing_column(column, _SQL_TYPE_BY_COLUMN.get(column, "TEXT"))
             raise make_http_409_error((*location, column.removeprefix("public_")), reason)
@@ -307,10 +312,10 @@ class UserStore(_NamedRecordStore[User]):
 
     def _find_public_number(self, user: UserAddress, row: Row) -> str:
         """Return the number that a user presents, or ""."""
-        if number := column_text(row.get("public_number")) or (user[0] if is_public_number(user[0]) else ""):
-            return number
-        aliases = aliases_of(self.connection, user) if row["id"] else ()
-        return next((name for name, _ in aliases if is_public_number(name)), self._get_tenant(user[1]).number)
+        chosen = column_text(row.get("public_number"))  # it may become an alias only after this
+        has_other = row["id"] and not chosen and not is_public_number(user[0])
+        aliases = [name for name, _ in aliases_of(self.connection, user)] if has_other else [chosen]
+        return find_presented_number(user[0], choose_public_number(user[0], row, aliases), self._get_tenant(user[1]))
 
     def _compute_columns(self, entry: ApiWriteOperation[User], row: Row) -> dict[str, Any]:
         """Return the new values of those plain columns that a request changes. Empty ones are NULL."""
@@ -348,6 +353,16 @@ class UserStore(_NamedRecordStore[User]):
         except ApiProblem as problem:
             field, reason = problem.errors[0]
             raise make_http_409_error((field.removesuffix(".id"),), reason) from None
+
+    def _require_members(self) -> None:
+        """Raise ApiProblem if a group has got a member that is no user or alias of its tenant."""
+        aliases = AliasStore(self.connection, self.config, self.changed_records)
+        for entry, names in self._new_members if self.checks_references else ():
+            domain = _split_user_id(entry.id)[1]
+            for name in () if entry.body.force else names:
+                if not (self.find(f"{name}@{domain}") or aliases.find(f"{name}@{domain}")):
+                    location = (*entry.location_in_batch, "settings", _MEMBERS_SETTING)
+                    raise make_http_409_error(location, f"{name} is no extension of {domain}: add that user first")
 
     def _note_effects(self, entries: Sequence[ApiWriteOperation[User]]) -> None:
         """Note what the servers must do. That includes unchanged users, because a request may repeat a failed one."""

@@ -36,7 +36,7 @@ _RowIdentity = tuple[str, ...]
 
 
 class DuplicateCheck(enum.Enum):
-    """What shows that a database already has a call."""
+    """The evidence that a database already has a call."""
 
     NONE = 0
     INDEX = 1  # for new calls

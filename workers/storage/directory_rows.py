@@ -20,6 +20,7 @@ from proxy.features.auth.directory_records import (
     USER_RECORD,
     Profile,
     TenantRecord,
+    decode_profile,
     is_public_number,
 )
 from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
@@ -135,10 +136,18 @@ def _build_profiles(users: Iterable[Row], aliases: Iterable[Row]) -> Iterator[Di
         names[column_text(row["username"]), read_domain(row["domain"])].append(column_text(row["alias_username"]))
     for name, domain in rows.keys() | names.keys():
         row = rows.get((name, domain)) or rows.get((name, ""), {})
-        number = choose_public_number(name, row, names.get((name, domain), ()))
-        profile = Profile("" if number == name else number, read_display_name(row.get("display_name")))
+        profile = _build_profile(name, choose_public_number(name, row, names.get((name, domain), ())), row)
         if any(profile):
             yield DirectoryRow(0, name, domain, profile.encode())
+
+
+def _build_profile(name: str, own_number: str, row: Row) -> Profile:
+    return Profile("" if own_number == name else own_number, read_display_name(row.get("display_name")))
+
+
+def find_presented_number(name: str, own_number: str, tenant: TenantRecord) -> str:
+    """Return the number that the workers present for a user with this result of `choose_public_number`, or ""."""
+    return decode_profile(_build_profile(name, own_number, {}).encode(), name, tenant).number
 
 
 def choose_public_number(name: str, row: Row, aliases: Iterable[str]) -> str:

@@ -545,7 +545,7 @@ class ProvisioningSyncState:
         return self._pop_changed_keys()
 
     def _restore_erased_keys(self, records: Sequence[ProvisionedRecord]) -> None:
-        """Let the tombstones of erased users be sent again if a peer still has the users, as after a restore."""
+        """Put the keys back into the tombstones of erased users whom a peer still has, as after a restore."""
         keys = {}
         for record in records:
             if record.rows and record.table in _TABLES_WITH_ERASURES:

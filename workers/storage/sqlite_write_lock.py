@@ -21,7 +21,7 @@ def begin_transaction(connection: Connection) -> None:
 
 
 class WriteLockWatch:
-    """What one connection knows about another program's hold on the write lock."""
+    """One connection's record of another program's hold on the write lock."""
 
     def __init__(self) -> None:
         self._first_failure_at = self._last_failure_at = -inf

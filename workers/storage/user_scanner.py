@@ -35,7 +35,7 @@ _Key = tuple[str, ...]
 
 
 class _Entry(NamedTuple):
-    """What is remembered of a row."""
+    """The remembered values of a row."""
 
     checksum: int
     detail: Any  # a user's password fingerprint, or an alias's owner

@@ -42,7 +42,7 @@ Timeline = list[DeckRow]  # the rows of one prefix, by time
 
 
 class _Source(NamedTuple):
-    """What a line of the file says."""
+    """The parsed values of one line of the file."""
 
     offer: Offer
     origin_rank: int

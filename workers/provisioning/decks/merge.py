@@ -31,7 +31,7 @@ class Increase(NamedTuple):
 
 
 class DeckChanges(NamedTuple):
-    """What an import changes."""
+    """The differences between the stored deck and the imported one."""
 
     counts: dict[str, int]  # of prefixes, by `OUTCOMES`
     later_count: int  # the prefixes with a change that is still to come

@@ -1,4 +1,4 @@
-"""What an operator can say about a rate deck that its file leaves open."""
+"""The options with which an operator completes an ambiguous rate deck."""
 
 from __future__ import annotations
 

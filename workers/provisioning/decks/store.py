@@ -46,7 +46,7 @@ _MAX_LISTED_NAMES: Final = 20
 
 
 class StoredDeck(NamedTuple):
-    """What an import starts from. It is read first, because a transaction must not wait for a file to be parsed."""
+    """The deck before an import. It is read first, because a transaction must not wait for a file to be parsed."""
 
     carrier: str
     encoded: EncodedDeck | None

@@ -48,7 +48,7 @@ ResultT = TypeVar("ResultT")
 
 
 class Offer(NamedTuple):
-    """What a row says about its prefixes. `terms.effective_at` may be in the past."""
+    """The price and the terms of a row's prefixes. `terms.effective_at` may be in the past."""
 
     terms: Terms
     ends_at: int  # 0 for never
