@@ -90,13 +90,6 @@ def _build_dialect_insert(table: Table, dialect: str) -> sqlite.Insert | postgre
     return sqlite.insert(table)
 
 
-def build_insert_if_absent(table: Table, dialect: str) -> Insert:
-    """Build an INSERT that skips the rows whose key the table has already."""
-    if dialect in ON_CONFLICT_DIALECTS:
-        return _build_dialect_insert(table, dialect).on_conflict_do_nothing()
-    return mysql.insert(table).prefix_with("IGNORE")
-
-
 def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table = version_column.table

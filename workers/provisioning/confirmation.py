@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import orjson
@@ -60,14 +61,16 @@ class CommittedChange(BaseModel):
     def from_changes(cls, changes: ChangedRecords) -> CommittedChange:
         """Return all changes in one object. Many edits lose their values, which would flood the log."""
         has_values = len(changes.edits) <= MAX_EDITS_LOGGED_WITH_VALUES
-        return cls(
+        return cls.model_construct(
             changed=sorted(changes.changed_users_and_aliases),
             removed=sorted(changes.removed_users),
             released=sorted(changes.released_addresses),
             revoked=sorted(changes.revoked_addresses),
             to_hang_up=sorted(changes.addresses_to_hang_up),
             tenants=sorted(changes.tenants),
-            edits=sorted(changes.edits if has_values else map(Edit.without_values, changes.edits)),
+            edits=sorted(
+                changes.edits if has_values else map(Edit.without_values, changes.edits), key=attrgetter("id")
+            ),
             erased=sorted(changes.erased_users),
             table=changes.table,
             record_ids=sorted(changes.record_ids) if changes.table else [],
@@ -89,7 +92,9 @@ class CommittedChange(BaseModel):
             lists = {name: getattr(self, name) for name in names}
             for start in range(0, max(map(len, lists.values())), size):
                 fields = {name: items[start : start + size] for name, items in lists.items()}
-                yield CommittedChange(**fields, table=self.table if fields.get("record_ids") else "")
+                yield CommittedChange.model_construct(
+                    None, **fields, table=self.table if fields.get("record_ids") else ""
+                )
 
     def split_import(self, is_clustered: bool) -> Iterator[CommittedChange]:
         """Yield the portions in which this node applies all of an import, and then a sample that the peers confirm.

@@ -19,7 +19,7 @@ import sys
 import time
 import unicodedata
 from abc import ABC, abstractmethod
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from heapq import nsmallest
@@ -285,14 +285,10 @@ class CsvImport(ABC):
 
 def count_outcomes(write: WriteRequest, changes: ChangedRecords) -> dict[str, int]:
     """Return how many rows of a written import were "added", "changed" and "unchanged"."""
-    verbs_by_id = defaultdict(set)
-    for edit in changes.edits:
-        verbs_by_id[edit.id].add(edit.action.partition(" ")[0])
-    outcomes = Counter(
-        "unchanged" if verbs is None else "added" if verbs == {"add"} else "changed"
-        for verbs in (verbs_by_id.get(entry.id) for entry in write.records_to_put)
-    )
-    return {outcome: outcomes[outcome] for outcome in ("added", "changed", "unchanged")}
+    changed = {edit.id for edit in changes.edits if not edit.action.startswith("add")}
+    added = {edit.id for edit in changes.edits} - changed  # an alias that moves is removed and added
+    ids = {entry.id for entry in write.records_to_put}
+    return {"added": len(ids & added), "changed": len(ids & changed), "unchanged": len(ids - added - changed)}
 
 
 def describe_first_edits(edits: Collection[Edit]) -> Iterator[str]:

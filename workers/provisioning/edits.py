@@ -7,6 +7,7 @@ import re
 import textwrap
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
 
 import orjson
@@ -78,7 +79,12 @@ class Edit(NamedTuple):
 
     def without_values(self) -> Edit:
         """Return the edit with only the names of its fields."""
-        return self._replace(values=orjson.dumps(dict.fromkeys(self.fields)).decode())
+        return Edit(self.action, self.id, self.kind, self.account, _remove_values(self.values))
+
+
+@lru_cache(64)  # most rows of an import change the same fields
+def _remove_values(values: str) -> str:
+    return orjson.dumps(dict.fromkeys(orjson.loads(values))).decode()
 
 
 def build_edit(verb: str, kind: str, record_id: str, account: str, changes: FieldChanges) -> Edit:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any, Final
 
 from pydantic import Field
@@ -367,8 +368,10 @@ class UserStore(_NamedRecordStore[User]):
     def _note_effects(self, entries: Sequence[ApiWriteOperation[User]]) -> None:
         """Note what the servers must do. That includes unchanged users, because a request may repeat a failed one."""
         changes = self.changed_records
-        for user in self._revoked_users:
-            changes.revoked_addresses.update([user], aliases_of(self.connection, user))
+        revoked = set(self._revoked_users)
+        rows = read_rows_by_name(self.connection, _dbaliases_table_columns.username, (name for name, _ in revoked))
+        aliases = (address_in_row(row, "alias_") for row in chain(*rows.values()) if address_in_row(row) in revoked)
+        changes.revoked_addresses.update(revoked, aliases)
         for entry in entries:
             user = _split_user_id(entry.id)
             changes.changed_users_and_aliases.add(user)

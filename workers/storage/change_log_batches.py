@@ -30,7 +30,7 @@ _MAX_BATCH_ENTRIES: Final = 500
 
 _table: Final = schema.change_log_table
 _cursors: Final = schema.change_log_cursors_table
-_COPIED_COLUMNS: Final = [column.name for column in _table.c if column is not _table.c.batch]
+_COPIED_COLUMNS: Final = [str(column.name) for column in _table.c if column is not _table.c.batch]
 _ENTRIES: Final = select(*(_table.c[name] for name in _COPIED_COLUMNS))
 
 

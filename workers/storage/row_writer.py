@@ -24,7 +24,7 @@ class BulkRowUpserter:
     """
 
     def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
-        self._sql, names = _compile_positional(
+        self._sql, names = compile_positional(
             statements.build_upsert_keeping_newer_row(rows, dialect_family(dialect)), dialect
         )
         self._sql_parameter_getter = itemgetter(*names)
@@ -40,7 +40,7 @@ class BulkContactRefresher:
 
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
-        self._sql, names = _compile_positional(statements.build_update_for_contact_refresh(kind), dialect)
+        self._sql, names = compile_positional(statements.build_update_for_contact_refresh(kind), dialect)
         self._sql_parameter_getter = itemgetter(*map(SQL_PARAMETER_NAMES_FOR_REFRESH.index, names))
         self._expected_rowcount_per_update = 2 if kind == "mysql" else 1
 
@@ -73,7 +73,7 @@ def dialect_family(dialect: Dialect) -> str:
     return dialect.name if dialect.name in statements.ON_CONFLICT_DIALECTS else "mysql"
 
 
-def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
+def compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
     """Compile a statement and return its SQL text and its parameter names in order."""
     compiled = statement.compile(dialect=dialect)
     names = getattr(compiled, "positiontup", None)
