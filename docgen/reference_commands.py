@@ -55,6 +55,8 @@ def _command(name: str, method: Callable[..., Any]) -> Iterator[str]:
     if not fields:
         yield f"Result: {declaration.result}"
     yield table(("Result field", "Meaning"), fields)
+    if declaration.is_for_support:
+        yield "An account with the access level `support` may run it."
     if (alias := _opensips4_name(name, method)) != name:
         yield f"OpenSIPS 4 name: `{alias}`."
 

@@ -27,7 +27,8 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "num_tickets",
         "__call__", "__getattr__", "create_module", "has_location", "persistent_id", "persistent_load",
-        "connection_made", "datagram_received", "mtime", "reducer_override", "submodule_search_locations",
+        "connection_made", "datagram_received", "eof_received",
+        "mtime", "reducer_override", "submodule_search_locations",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",

@@ -37,7 +37,6 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -373,8 +372,6 @@ def _parse_roles_option(text: str) -> list[str]:
     roles = list(_KILLABLE_ROLES) if text == "all" else text.split(",")
     if unknown := set(roles) - set(_KILLABLE_ROLES):
         raise argparse.ArgumentTypeError(f"{unknown} is none of {_KILLABLE_ROLES}")
-    if text == "all" and find_spec("aiohttp") is None:
-        roles.remove("lookups")  # requires aiohttp
     return roles
 
 

@@ -36,7 +36,7 @@ from loadtests.nodes.api_effects import ProvisioningEndToEndTest, write_policy_a
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from workers.control.api.openapi import PENDING_HEADER
+from workers.control.api.responses import PENDING_HEADER
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 _CLIENT_PACKAGE: Final = "sipherd_client"

@@ -28,7 +28,7 @@ from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
 from loadtests.speed.provisioning import NODE_CONFIG_TEMPLATE, WAIT_TIMEOUT_S, run_sqlite_statement
-from workers.control.api.openapi import PENDING_HEADER
+from workers.control.api.responses import PENDING_HEADER
 from workers.storage.setup import create_tables
 
 _SELECT_USERS: Final = "SELECT username, ha1, display_name FROM subscriber ORDER BY username"

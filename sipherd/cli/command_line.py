@@ -161,6 +161,21 @@ def reload(config: Path) -> int:
     return quick_commands.reload(config)
 
 
+@register_subcommand("console", CONFIG_ARGUMENT)
+def print_console_link(config: Path) -> None:
+    """Print a link that logs you in to the console with full access. It works once, within ten minutes."""
+    from urllib.parse import urlsplit
+
+    from workers.control.client import CONSOLE_LINK_METHOD, send_command
+
+    response = send_command(runtime_dir(config), CONSOLE_LINK_METHOD, [])
+    if "error" in response:
+        raise SipherdError(response["error"]["message"])
+    print(response["result"], flush=True)
+    if (url := urlsplit(response["result"])).hostname == "127.0.0.1":
+        print(f"From another machine, first run there: ssh -L {url.port}:{url.netloc} THIS-SERVER", file=sys.stderr)
+
+
 @register_subcommand("upgrade", CONFIG_ARGUMENT)
 def upgrade_in_place(config: Path) -> None:
     """Switch the running server to the installed version. Exit status 1 if it keeps the old one."""

@@ -20,7 +20,7 @@ from loadtests.nodes.servers import ServerFailed, wait_for
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone, establish_call
 from tests.support.servers.forked_starts import forked_starts
-from workers.control.api.openapi import PENDING_HEADER
+from workers.control.api.responses import PENDING_HEADER
 from workers.control.client import send_command
 from workers.control.commands import commands_by_topic
 from workers.control.commands.declaration import Scope, get_declaration

@@ -12,7 +12,7 @@ from loadtests.nodes.pair import make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.user_settings import PASSWORD, POLICY, ask
-from workers.control.api.openapi import PENDING_HEADER
+from workers.control.api.responses import PENDING_HEADER
 
 ALICE, NUMBER = "alice@example.com", "+4989777777"
 SETTINGS = """provisioned = true

@@ -24,7 +24,6 @@ probe = 0
 north = { uri = "sip:127.0.0.50", calls = 200 }
 south = { uri = "sip:127.0.0.51", calls = 60 }
 [control]
-changes = true
 http = "127.0.0.1:PORT"
 """
 

@@ -25,7 +25,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
 from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, ServerFactory, wait_for
-from workers.control.http_endpoint import MAX_AUTH_DELAYS_PER_SOURCE, MAX_BODY_CHUNKS
+from workers.control.web.authentication import MAX_AUTH_DELAYS_PER_SOURCE
 from workers.storage.setup import create_tables
 
 JSON = {"Content-Type": "application/json"}
@@ -111,14 +111,6 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
             assert guess.recv(100).startswith(b"HTTP/1.1 401 ")
         again = opened.enter_context(begin("127.0.0.2", "night"))
         assert again.recv(100).startswith(b"HTTP/1.1 200 ")
-
-
-def test_body_with_too_many_chunks_gets_413(make):
-    control = HttpControlClient(make)
-    with socket.create_connection(("127.0.0.1", control.port), WAIT_TIMEOUT_S) as client:
-        client.sendall(b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
-        client.sendall(b"1\r\n \r\n" * (MAX_BODY_CHUNKS + 1))
-        assert client.recv(100).startswith(b"HTTP/1.1 413 ")
 
 
 # -- opensips-cp ----------------------------------------------------------------------------------
@@ -540,10 +532,11 @@ FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
 def test_button_post_redirects_to_updated_page(make):
-    client = HttpControlClient(make, "changes = true\n[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
+    client = HttpControlClient(make, "[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
     origin = {"Origin": f"http://127.0.0.1:{client.port}"}
     assert b"Disable" in client.http_request("GET", "/", "")[1]
-    assert client.http_request("POST", "/", "gateway=n&to=0", **origin, **FORM_HEADERS)[0] == 303
+    token = re.search(r'name=csrf value="(\w+)"', client.http_request("GET", "/?gateway=n", "")[1].decode())[1]
+    assert client.http_request("POST", "/", f"gateway=n&to=0&csrf={token}", **origin, **FORM_HEADERS)[0] == 303
     assert b"Enable" in client.http_request("GET", "/", "")[1]
 
 

@@ -6,6 +6,9 @@ import inspect
 import json
 import os
 import pwd
+import re
+import select
+import signal
 import ssl
 
 import pytest
@@ -36,12 +39,13 @@ format = "json"
 probe = 0
 members.north = { uri = "sip:127.0.0.9:PORT" }
 [control]
-changes = true
 certificate = "web.crt"
 key = "web.key"
 accounts = [
     { name = "anna", password = "hidden-anna", token = "hidden-anna-token", access = "full" },
     { name = "support", password = "hidden-support", token = "hidden-support-token" },
+    { name = "desk", password = "hidden-desk", token = "hidden-desk-token", access = "support" },
+    { name = "acme", password = "hidden-acme", token = "hidden-acme-token", access = "full", tenant = "acme.example" },
     { name = "leaver", password = "hidden-leaver", token = "hidden-leaver-token" },
 ]
 """
@@ -104,6 +108,37 @@ def test_every_change_is_denied_to_a_read_only_account_and_logged(node):
     assert {line["action"] for line in node.audit(len(changes), operator="support", interface="mi")} == changes
 
 
+def test_support_account_changes_customers_but_not_the_server(node):
+    names = sorted(COMMANDS.keys() - READ_ONLY_COMMANDS)
+    calls = [(name, *["0"] * (len(inspect.signature(COMMANDS[name]).parameters) - 1)) for name in names]
+    denied = [each.get("error", {}).get("code") == 403 for each in node.mi("desk", *calls)]
+    assert denied == [not get_declaration(COMMANDS[name]).is_for_support for name in names]
+    assert node.request("desk", "PUT", "/api/v1/users/carl@example.com", '{"password": "hidden"}')[0] == 201
+    assert node.request("desk", "PUT", "/api/v1/domains/other.example", "{}")[0] == 403
+    assert node.audit(operator="desk", action="PUT /api/v1/domains/other.example", result="403")
+    assert node.request("acme", "POST", "/mi", "{}")[0] == 403
+    assert node.request("acme", "GET", "/api/v1/users/carl@example.com")[0] in (403, 404)
+
+
+def test_link_starts_a_session_that_survives_a_reload_and_a_crash(node, capsys):
+    node.sipherd("console")
+    origin, _, query = capsys.readouterr().out.strip().partition("/login")
+    assert origin == f"https://127.0.0.1:{node.http_port}"
+    client = http.client.HTTPSConnection("localhost", node.http_port, timeout=20, context=node.trust)
+    client.request("GET", f"/login{query}")
+    with client.getresponse() as response:
+        cookie, _, attributes = response.headers["Set-Cookie"].partition(";")
+    assert attributes.endswith("; Secure")
+    assert node.audit(operator=pwd.getpwuid(os.geteuid()).pw_name, action="login", method="link")
+    node.sipherd("reload")
+    pidfd = os.pidfd_open(node.children()["control"])
+    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    select.select([pidfd], [], [], 60)
+    os.close(pidfd)
+    node.ctl("log_level", "error")
+    assert node.request("", "GET", "/", Cookie=cookie)[0] == 200
+
+
 def test_commands_are_logged_without_secrets(node):
     node.mi("anna", ["table_set", "pins", "bob", "hidden"], ["ul_rm_contact", "location", "bob", "sip:b:hidden@h"])
     assert node.audit(operator="anna", source="127.0.0.1", action="table_set", key="bob", result="OK")
@@ -122,8 +157,9 @@ def test_buttons_need_full_access(node, account, status, result):
     page = node.request(account, "GET", "/")[1]
     assert ("north" in page, "Disable" in page) == (True, account == "anna")
     origin = f"https://localhost:{node.http_port}"
-    assert node.request(account, "POST", "/", "gateway=north&to=0", Origin=origin)[0] == status
-    assert node.audit(operator=account, interface="page", gw_id="north", result=result)
+    token = re.search(r'name=csrf value="(\w+)"', node.request("anna", "GET", "/?gateway=north")[1])[1]
+    assert node.request(account, "POST", "/", f"gateway=north&to=0&csrf={token}", Origin=origin)[0] == status
+    assert status == 403 or node.audit(operator=account, interface="page", gw_id="north", result=result)
 
 
 def test_api_writes_need_full_access(node):
@@ -148,9 +184,9 @@ def test_pause_of_a_recording_needs_full_access_and_a_recorded_call(node):
     assert node.audit(operator="anna", action="recording_pause", dialog_id="no@call")
 
 
-@pytest.mark.parametrize(("method", "path"), [("POST", "/mi"), ("GET", "/"), ("PATCH", "/api/v1/users")])
+@pytest.mark.parametrize(("method", "path"), [("POST", "/mi"), ("POST", "/"), ("PATCH", "/api/v1/users")])
 def test_anonymous_and_oversized_requests_are_rejected(node, method, path):
-    assert node.request("", method, path)[0] == 401
+    assert node.request("", method, path)[0] == (303 if path == "/" else 401)
     assert node.request("anna", method, path, bytes(8 << 20))[0] == 413
     assert node.request("anna", method, path, **{"Content-Length": "2000000", "Expect": "100-continue"})[0] == 413
 

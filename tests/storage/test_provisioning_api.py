@@ -392,12 +392,12 @@ def test_registration_under_a_did_ends_when_its_owner_loses_it(start):
 
 
 @only_on("sqlite")
-def test_reload_changes_the_token_but_cannot_remove_it(start):
+def test_reload_removes_adds_and_changes_the_token(start):
     api, node = start()
     settings = node.config_path.read_text()
     node.config_path.write_text(settings.replace(API_BEARER_TOKEN, ""))
     os.kill(node.pid, signal.SIGHUP)
-    wait_for(lambda: "api_token cannot" in node.log)
+    wait_for(lambda: api.request("GET", "users").status == 404)
     node.config_path.write_text(settings.replace(API_BEARER_TOKEN, "the-next-long-token"))
     os.kill(node.pid, signal.SIGHUP)
     wait_for(lambda: api.request("GET", "users").status == 401)

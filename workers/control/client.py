@@ -27,6 +27,7 @@ _SERVER_STARTUP_GRACE_S: Final = 10.0
 CONNECT_RETRY_DELAY_S: Final = 0.02
 READ_CHUNK_BYTES: Final = 1 << 20
 SUDO_USER_MEMBER: Final = "sudo_user"  # of a JSON-RPC request
+CONSOLE_LINK_METHOD: Final = "console_link"  # only on the control socket; returns a URL that logs its caller in
 
 ResultT = TypeVar("ResultT")
 

@@ -13,13 +13,10 @@ import os
 import socket
 from collections.abc import Callable, Coroutine
 from mmap import mmap
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from proxy.streams.proxy_protocol import parse_proxy_header
 from workers.runtime.logs import Log
-
-if TYPE_CHECKING:
-    from workers.control.https import TlsSession
 
 READ_CHUNK_BYTES: Final = 65_536
 _FIRST_BYTES_OF_PROXY_HEADERS: Final = (b"P", b"\r")  # of the versions 1 and 2
@@ -36,8 +33,7 @@ class BufferedSocketStream:
         connection.setblocking(False)
         self.connection = connection
         self.peer_ip = _peer_host(connection)
-        self.tls: TlsSession | None = None
-        self.has_received_data = False
+        self.must_stay_readable = False  # at shutdown, because the end of its input would also end a TLS session
         self._buffer = bytearray()
         self._loop = asyncio.get_running_loop()
 
@@ -51,7 +47,7 @@ class BufferedSocketStream:
             if len(self._buffer) > limit:
                 raise ReadLimitExceeded
             searched = max(0, len(self._buffer) - len(delimiter) + 1)
-            chunk = await self._receive()
+            chunk = await self._loop.sock_recv(self.connection, READ_CHUNK_BYTES)
             if not chunk:
                 return self._pop_buffered_bytes(len(self._buffer))
             self._buffer += chunk
@@ -59,38 +55,30 @@ class BufferedSocketStream:
             raise ReadLimitExceeded
         return self._pop_buffered_bytes(position + len(delimiter))
 
-    async def read_proxy_header(self, is_optional: bool = False) -> None:
-        """Read a PROXY protocol header and adopt its client address. Raise ProxyHeaderError if it is invalid."""
+    async def read_proxy_header(self, is_optional: bool = False) -> bytes:
+        """Read a PROXY protocol header and adopt its client address. Raise ProxyHeaderError if it is invalid.
+
+        Return the byte that was read instead of an optional header, and otherwise b"".
+        """
         data = await self._loop.sock_recv(self.connection, 1)
         if is_optional and data not in _FIRST_BYTES_OF_PROXY_HEADERS:
-            self._buffer += data
-            return
+            return data
         while (header := parse_proxy_header(data)) is None:
             if not (byte := await self._loop.sock_recv(self.connection, 1)):  # what follows may belong to TLS
                 raise ConnectionResetError
             data += byte
         if header[1] is not None:
             self.peer_ip = header[1].host.decode()
+        return b""
 
     def _pop_buffered_bytes(self, size: int) -> bytes:
         data = bytes(self._buffer[:size])
         del self._buffer[:size]
         return data
 
-    async def read(self) -> bytes:
-        """Return the next available bytes, or b"" if the peer has closed the connection."""
-        if self._buffer:
-            return self._pop_buffered_bytes(len(self._buffer))
-        return await self._receive()
-
-    async def _receive(self) -> bytes:
-        data = await (self.tls.receive() if self.tls else self._loop.sock_recv(self.connection, READ_CHUNK_BYTES))
-        self.has_received_data = True
-        return data
-
     async def send(self, data: bytes | mmap) -> None:
         """Send all of `data`, waiting while the peer is slow to read."""
-        await (self.tls.send(data) if self.tls else self._loop.sock_sendall(self.connection, data))
+        await self._loop.sock_sendall(self.connection, data)
 
     def shutdown_read(self) -> None:
         """Shut down the read side.
@@ -157,7 +145,8 @@ class ServerWithConnectionLimit:
                 pass
             self._listener.close()
         for stream in self._tasks_by_stream:
-            stream.shutdown_read()
+            if not stream.must_stay_readable:
+                stream.shutdown_read()
         if self._tasks_by_stream:
             await asyncio.wait(self._tasks_by_stream.values(), timeout=timeout_s)
 

@@ -7,17 +7,14 @@ tables of name, help text and value function.
 
 from __future__ import annotations
 
-import asyncio
 import platform
 import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from http import HTTPStatus
-from ipaddress import ip_address
 from typing import Any, Final
 
-import h11
 import orjson
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -42,17 +39,7 @@ from proxy.shm.node_health import AWAITS_DATABASE_KEY, read_health_indicator
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.control.child_processes import ForkedProcessRunner
-from workers.control.connections import BufferedSocketStream
 from workers.control.health import HealthCheckResult, HealthStatus, collect_health_check_inputs, evaluate_current_health
-from workers.control.http_endpoint import (
-    REQUEST_READ_TIMEOUT_S,
-    HttpEndpoint,
-    HttpRejection,
-    HttpResponse,
-    check_host_header,
-    own_host_names,
-    request_path,
-)
 from workers.control.statistics import (
     NodeStatistics,
     is_monotonic_counter,
@@ -60,6 +47,9 @@ from workers.control.statistics import (
     statistic_descriptions,
 )
 from workers.control.task_metrics import collect_task_metrics
+from workers.control.web.endpoint import HttpEndpoint, check_host_header
+from workers.control.web.exchange import TEXT_PLAIN, Rejection, WebResponse
+from workers.control.web.incoming import IncomingRequest
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import GatewayDefinitionSource, unique_gateway_entries
 from workers.runtime.health_problems import SEVERITY_BY_HEALTH_PROBLEM, STATUS_KEY_FOR_HOMES
@@ -533,16 +523,16 @@ def _ms_to_seconds(milliseconds: float | None) -> float | None:
 
 
 METRICS_CACHE_TTL_S: Final = 1.0
-_METRICS_PATH: Final = b"/metrics"
-_HEALTH_PATH: Final = b"/health"
-_LIVENESS_PATH: Final = b"/live"  # fails only if a restart could help
-_READINESS_PATH: Final = b"/ready"  # unlike /health, also fails until the node has joined its cluster
+_METRICS_PATH: Final = "/metrics"
+_HEALTH_PATH: Final = "/health"
+_LIVENESS_PATH: Final = "/live"  # fails only if a restart could help
+_READINESS_PATH: Final = "/ready"  # unlike /health, also fails until the node has joined its cluster
 _ALLOWED_HTTP_METHODS_BY_PATH: Final = {
-    _METRICS_PATH: (b"GET", b"HEAD"),
-    _HEALTH_PATH: (b"GET", b"HEAD", b"OPTIONS"),
-    _LIVENESS_PATH: (b"GET", b"HEAD"),
-    _READINESS_PATH: (b"GET", b"HEAD"),
-    b"/": (b"OPTIONS",),  # the default request of HAProxy's `option httpchk`
+    _METRICS_PATH: ("GET", "HEAD"),
+    _HEALTH_PATH: ("GET", "HEAD", "OPTIONS"),
+    _LIVENESS_PATH: ("GET", "HEAD"),
+    _READINESS_PATH: ("GET", "HEAD"),
+    "/": ("OPTIONS",),  # the default request of HAProxy's `option httpchk`
 }
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -557,6 +547,7 @@ class MetricsEndpoint(HttpEndpoint):
     log_messages_for_bind_result = ("metrics endpoint listening", "metrics endpoint cannot listen")
     max_connections = 16
     response_timeout_s = 5.0
+    is_proxy_header_optional = True  # a load balancer may check the health without one
 
     def __init__(
         self,
@@ -565,8 +556,7 @@ class MetricsEndpoint(HttpEndpoint):
         forks: ForkedProcessRunner,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        super().__init__(address, process_context.log)
-        self._process_context = process_context
+        super().__init__(process_context, address, forks)
         self._run_in_child_process = forks.run_in_child_process
         self._collector = NodePrometheusCollector(process_context)
         self._health_check_inputs = collect_health_check_inputs(process_context.tables)
@@ -574,40 +564,32 @@ class MetricsEndpoint(HttpEndpoint):
         self._cached_metrics = b""
         self._rendered_at = float("-inf")
 
-    async def handle_connection(self, stream: BufferedSocketStream) -> None:
-        """Serve one request. A load balancer in `[control] proxies` may send a PROXY header, or check without one."""
-        proxies = self._process_context.config.control.proxies
-        if stream.peer_ip and any(ip_address(stream.peer_ip) in network for network in proxies):
-            async with asyncio.timeout(REQUEST_READ_TIMEOUT_S):
-                await stream.read_proxy_header(is_optional=True)
-        await super().handle_connection(stream)
+    async def respond(self, request: IncomingRequest) -> WebResponse:
+        """Check a request's path, method and Host header, and return the response."""
+        if request.method not in _ALLOWED_HTTP_METHODS_BY_PATH.get(request.path, ()):
+            raise Rejection(HTTPStatus.NOT_FOUND, "Only GET /metrics, /health, /ready and /live are available.")
+        if request.path == _METRICS_PATH:
+            check_host_header(request, self._process_context.config)
+        await request.read_body()
+        return await self.handle_request(request.path)
 
-    def reject_if_not_allowed(self, request: h11.Request) -> None:
-        """Raise `HttpRejection` unless the HTTP request is for the metrics or health paths and uses
-        a read-only method that its path allows.
-        """
-        if request.method not in _ALLOWED_HTTP_METHODS_BY_PATH.get(request_path(request), ()):
-            raise HttpRejection(HTTPStatus.NOT_FOUND, "Only GET /metrics, /health, /ready and /live are available.")
-        if request_path(request) == _METRICS_PATH:
-            host = dict(request.headers).get(b"host", b"")
-            check_host_header(host, own_host_names(self._process_context.config))
-
-    async def handle_request(self, path: bytes) -> HttpResponse:
+    async def handle_request(self, path: str) -> WebResponse:
         """Respond to a request for the metrics or to a health probe."""
         if path != _METRICS_PATH:
             is_ok, reason = self._evaluate_probe(path)
-            return HttpResponse(HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, f"{reason}\n".encode())
+            status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
+            return WebResponse(status, f"{reason}\n".encode(), TEXT_PLAIN)
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_TTL_S:
             try:
                 self._cached_metrics = bytes(await self._run_in_child_process(self._collector.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
-                return HttpResponse(HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n")
+                return WebResponse(HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n", TEXT_PLAIN)
             self._rendered_at = self._clock()
-        return HttpResponse(HTTPStatus.OK, self._cached_metrics, CONTENT_TYPE)
+        return WebResponse(HTTPStatus.OK, self._cached_metrics, CONTENT_TYPE)
 
-    def _evaluate_probe(self, path: bytes) -> tuple[bool, str]:
+    def _evaluate_probe(self, path: str) -> tuple[bool, str]:
         """Return whether the node passes the probe at `path`, and the reason."""
         health = evaluate_current_health(self._health_check_inputs)
         if path == _LIVENESS_PATH:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import base64
-import hmac
 import pwd
 import re
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -17,6 +15,7 @@ from workers.system.socket_owner import read_unix_peer
 
 _URI_PASSWORD: Final = re.compile(r"((?:sips?:|://)[^:@\s]{0,256}:)[^@\s]{1,256}@", re.IGNORECASE)
 CLUSTER_INTERFACE: Final = "cluster"
+CONSOLE_INTERFACE: Final = "page"
 SOCKET_INTERFACE: Final = "socket"
 MAX_AUDITED_CHARACTERS: Final = 1_000  # of one value
 
@@ -30,6 +29,11 @@ class Operator(NamedTuple):
     access: AccessLevel = "full"
     tenant: str = ""  # the only domain that the operator may see; empty for all
     sudo_user: str = ""  # as a local client states it
+
+    @classmethod
+    def from_account(cls, account: ManagementAccount, source: str, interface: str) -> Operator:
+        """Return the owner of one of the `[control] accounts`."""
+        return cls(account.name, source, interface, account.access, account.tenant or "")
 
     @property
     def may_change_customers(self) -> bool:
@@ -74,17 +78,3 @@ def find_user_name(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return f"uid:{uid}"
-
-
-def find_account_by_password(accounts: Iterable[ManagementAccount], authorization: bytes) -> ManagementAccount | None:
-    """Return the account that a Basic Authorization header authenticates, or None."""
-    for account in accounts:
-        expected = b"Basic " + base64.b64encode(f"{account.name}:{account.password}".encode())
-        if account.password and hmac.compare_digest(authorization, expected):
-            return account
-    return None
-
-
-def find_account_by_token(accounts: Iterable[ManagementAccount], token: bytes) -> ManagementAccount | None:
-    """Return the account that has this bearer token, or None."""
-    return next((each for each in accounts if each.token and hmac.compare_digest(token, each.token.encode())), None)

@@ -20,21 +20,19 @@ import orjson
 from proxy.errors import SipherdError, TableFull
 from proxy.limits import counters
 from workers.control.child_processes import CommandResponseBody, ForkedProcessRunner
-from workers.control.client import SUDO_USER_MEMBER
+from workers.control.client import CONSOLE_LINK_METHOD, SUDO_USER_MEMBER
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import SERVER_ERROR, CommandError
 from workers.control.connections import BufferedSocketStream, ReadLimitExceeded, ServerWithConnectionLimit
 from workers.control.operators import CLUSTER_INTERFACE, SOCKET_INTERFACE, Operator, identify_local_operator
-from workers.control.process_pool import PoolResult, ProcessPool
+from workers.control.process_pool import PoolLimits, PoolResult, ProcessPool
 from workers.control.start_check import StartCheck
+from workers.control.web.listeners import HttpListeners
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD, PEER_NODE_MEMBER, RUNNING_SETTINGS_METHOD
 from workers.settings.reloadable import restart_only_settings
 from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
-
-if TYPE_CHECKING:
-    from workers.control.http_endpoint import HttpEndpoint
 
 if TYPE_CHECKING:
     from workers.control.api.kept_resources import KeptResources
@@ -68,7 +66,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
     loop.add_reader(process_context.stop_fd, stop_event.set)
     loop.add_reader(process_context.supervisor_liveness_fd, stop_event.set)
     with _listen(process_context.config.node.runtime_dir) as listener:
-        http_servers = _serve_http(process_context, endpoint)
+        endpoint.http.start()
         wakeup_listener = EventfdWakeupListener(process_context.wakeup_fd)
 
         def on_wakeup() -> None:
@@ -78,7 +76,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
 
         loop.add_reader(wakeup_listener.fileno(), on_wakeup)
         monitor_task = loop.create_task(endpoint.commands.warning_monitor.run(endpoint.child_process_runner))
-        tasks = [monitor_task, *(task for _, task in http_servers)]
+        tasks = [monitor_task]
         if process_context.config.cluster.is_clustering_enabled:
             tasks.append(loop.create_task(StartCheck(process_context).run(endpoint.child_process_runner)))
         await asyncio.sleep(0)  # the HTTP listeners must be open before the first heartbeat reports readiness
@@ -88,7 +86,7 @@ async def _serve(process_context: ChildProcessContext) -> None:
             endpoint.connections.listen(listener)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(stop_event.wait(), process_context.max_idle_between_heartbeats_s)
-            for task in tasks:
+            for task in (*tasks, *endpoint.http.tasks.values()):
                 if task.done():
                     task.result()  # re-raise, so that the restarted process listens again
         # From here on only connections that `ServerWithConnectionLimit.shutdown_gracefully` accepts
@@ -96,44 +94,10 @@ async def _serve(process_context: ChildProcessContext) -> None:
         process_context.config.node.runtime_dir.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         for task in tasks:
             task.cancel()
-        connection_servers = [endpoint.connections, *(http.connections for http, _ in http_servers)]
-        await asyncio.gather(*(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in connection_servers))
-
-
-def _serve_http(
-    process_context: ChildProcessContext, endpoint: JsonRpcServer
-) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
-    """Start the configured HTTP listeners for metrics and management commands, and return each with its asyncio task.
-
-    `endpoint` is the JSON-RPC server that executes the commands received over HTTP.
-    """
-    http_endpoints: list[HttpEndpoint] = []
-    metrics, command_address = (process_context.config.metrics.listen, process_context.config.control.http)
-    if metrics is not None:
-        # import prometheus-client and h11 only if they are needed
-        from workers.control.metrics import MetricsEndpoint
-
-        http_endpoints.append(MetricsEndpoint(process_context, metrics, endpoint.child_process_runner))
-    if command_address is not None:
-        from workers.control.http_commands import HttpCommandEndpoint
-
-        kind = HttpCommandEndpoint
-        if process_context.config.control.api_tokens:
-            from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
-
-            kind = ApiEndpoint
-        http_endpoints.append(
-            kind(
-                process_context,
-                command_address,
-                endpoint.handle_request_line,
-                endpoint.commands,
-                endpoint.child_process_runner,
-            )
+        await asyncio.gather(
+            endpoint.http.shutdown_gracefully(SHUTDOWN_GRACE_S),
+            endpoint.connections.shutdown_gracefully(SHUTDOWN_GRACE_S),
         )
-    endpoint.child_process_runner.servers_to_close_in_child += [item.connections for item in http_endpoints]
-    loop = asyncio.get_running_loop()
-    return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
 
 def _listen(directory: Path) -> socket.socket:
@@ -174,14 +138,18 @@ class JsonRpcServer:
         self._peer_command_runner = self.child_process_runner.with_own_slots()
         self._resources: KeptResources | None = None  # only in forks
         self._local_changes, self._peer_changes = (
-            ProcessPool(self.child_process_runner.with_own_slots(), self._execute_change, self._close_resources)
+            ProcessPool(
+                self.child_process_runner.with_own_slots(), self._execute_change, self._close_resources, PoolLimits()
+            )
             for _ in range(2)
         )
+        self.http = HttpListeners(process_context, self.handle_request_line, self.commands, self.child_process_runner)
         process_context.reload_prepare_callback = lambda _: self._on_reload
 
     def _on_reload(self) -> None:
         self.commands.recreate_command_groups()
         self.commands.warning_monitor.on_reload()
+        self.http.on_reload()
 
     def on_callback_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """Log an exception raised by an event loop callback, and close all client connections.
@@ -227,7 +195,7 @@ class JsonRpcServer:
             self._log.error("command failed", asked=line[:_MAX_LOGGED_REQUEST_BYTES], error=reason)
             return _encode_line(_error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}"))
 
-    def _execute_change(self, line: bytes, operator: Operator) -> PoolResult:
+    def _execute_change(self, line: bytes, operator: Operator) -> PoolResult[bytes]:
         response = self._execute_line(line, operator)
         return PoolResult(response, b'"error"' not in response)
 
@@ -255,7 +223,7 @@ class JsonRpcServer:
             return True
         if not _is_request(request):
             return not isinstance(request, list)
-        return self.commands.can_run_without_subprocess(request["method"])
+        return request["method"] == CONSOLE_LINK_METHOD or self.commands.can_run_without_subprocess(request["method"])
 
     def _execute_line(self, line: bytes, operator: Operator) -> bytes:
         if not line.strip():
@@ -316,6 +284,8 @@ class JsonRpcServer:
             operator = Operator(str(request.get("operator")), f"node:{request[PEER_NODE_MEMBER]}", CLUSTER_INTERFACE)
         elif method == RUNNING_SETTINGS_METHOD:
             return restart_only_settings(self._process_context.config)
+        elif method == CONSOLE_LINK_METHOD:
+            return self.http.create_login_link(operator)
         if method != APPLY_PROVISIONING_METHOD:
             return self.commands.call_as(operator, method, params, pending)
         from workers.control.api.kept_resources import KeptResources  # these import SQLAlchemy

@@ -77,7 +77,7 @@ class StatusPage:
         self._management_commands = commands
         self._node_health = health
         # whether action buttons are shown
-        self._shows_action_buttons = process_context.config.control.changes and may_change
+        self._shows_action_buttons = may_change
         self._history_commands = HistoryCommands(process_context)
         self._event_history = self._history_commands.open_event_history()
         self._explained_causes: set[bytes] = set()  # a page shows each remedy once

@@ -6,6 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -50,16 +51,23 @@ def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str
     yield from rejected_reload_warnings(context)
 
 
+@dataclass
+class CheckResults:
+    """The warnings of the latest checks. A fork that outlives one request gets them anew with each."""
+
+    node: list[str] = field(default_factory=list)
+    policy: list[str] = field(default_factory=list)
+    certificates: list[str] = field(default_factory=list)
+    is_policy_checked: bool = False  # since the last reload
+
+
 class WarningMonitor:
     """Checks for warnings at start-up, after each reload and periodically, and logs the changes."""
 
     def __init__(self, context: ChildProcessContext) -> None:
         self._context = context
-        self._node_warnings: list[str] = []
-        self._policy_warnings: list[str] = []
-        self._certificate_warnings: list[str] = []
+        self.results = CheckResults()
         self._next_certificate_check_at = 0.0
-        self._is_policy_checked = False  # since the last reload
         self._logged_at: dict[str, float] = {}
         self._reloaded = asyncio.Event()
         self._loaded_files: dict[Path, bytes] = {}
@@ -73,24 +81,24 @@ class WarningMonitor:
         return [*spending_warnings(self._context), *self._list_problems()]
 
     def _list_problems(self) -> list[str]:
-        policy_warnings = self._policy_warnings if self._is_policy_checked else []
-        node_warnings = [*failover_warnings(self._context), *cdr_copy_warnings(self._context), *self._node_warnings]
+        policy_warnings = self.results.policy if self.results.is_policy_checked else []
+        node_warnings = [*failover_warnings(self._context), *cdr_copy_warnings(self._context), *self.results.node]
         node_warnings += empty_set_warnings(self._context, self._gateways)  # it ends as soon as staff add a carrier
-        return without_ignored(self._context.config, node_warnings + self._certificate_warnings + policy_warnings)
+        return without_ignored(self._context.config, node_warnings + self.results.certificates + policy_warnings)
 
     async def run(self, runner: ForkedProcessRunner) -> None:
         """Repeat the checks until cancelled. The policy is loaded in a fork, where it can do no harm."""
         while True:
             self._reloaded.clear()
-            self._is_policy_checked = False
+            self.results.is_policy_checked = False
             self.check(time.time())
             if await self._wait_for_reload(POLICY_CHECK_DELAY_S):
                 continue
             try:
-                self._policy_warnings = orjson.loads((await runner.run_in_child_process(self._check_policy))[:])
+                self.results.policy = orjson.loads((await runner.run_in_child_process(self._check_policy))[:])
             except OSError as error:
                 self._context.log.info("cannot check the policy", reason=repr(error))
-            self._is_policy_checked = True
+            self.results.is_policy_checked = True
             self._publish(time.time())
             await self._check_certificates(runner)
             while not await self._wait_for_reload(CHECK_INTERVAL_S):
@@ -108,7 +116,7 @@ class WarningMonitor:
         trunk_warnings = self._trunks.find_warnings()
         user_warnings = self._users.find_warnings(now)
         relay_warnings = media_relay_warnings(self._context, self._gateways)
-        self._node_warnings = _collect(
+        self.results.node = _collect(
             chain(
                 find_node_warnings(self._context, now),
                 trunk_warnings,
@@ -148,7 +156,7 @@ class WarningMonitor:
         except OSError as error:
             self._context.log.info("cannot check the signing certificates", reason=repr(error))
         else:
-            self._certificate_warnings = orjson.loads(found)
+            self.results.certificates = orjson.loads(found)
             self._publish(time.time())
 
     def _check_policy(self) -> bytes:
@@ -161,7 +169,7 @@ class WarningMonitor:
 
     def _publish(self, now: float) -> None:
         context, current = self._context, self._list_problems()
-        for text in self._logged_at.keys() - {*current, *self._policy_warnings}:
+        for text in self._logged_at.keys() - {*current, *self.results.policy}:
             del self._logged_at[text]
             context.log.notice("warning cleared", problem=text)
         for text in current:

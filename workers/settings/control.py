@@ -3,7 +3,7 @@
 import ipaddress
 from typing import Annotated, ClassVar, Final, Literal, Self
 
-from pydantic import BeforeValidator, Field, StrictBool, StrictStr, model_validator
+from pydantic import BeforeValidator, Field, StrictStr, model_validator
 
 from workers.settings.declaration import RELOADABLE, SettingUnitAnnotation
 from workers.settings.streams import ReadableFile, TlsSettings
@@ -18,18 +18,18 @@ from workers.settings.value_types import (
     parse_local_endpoint,
 )
 
-_CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
+CONTROL_PORT: Final = 8888  # the default of the OpenSIPS tools
 _HTTPS_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=2"
 
 AccessLevel = Literal["read-only", "support", "full"]
 
 
 def _parse_control_address(value: object) -> object:
-    return parse_local_endpoint(value, _CONTROL_PORT)
+    return parse_local_endpoint(value, CONTROL_PORT)
 
 
 class ManagementAccount(SettingsSection):
-    """A person or program that uses the HTTP interfaces: `/mi` and the status page by password, the API by token."""
+    """A person or program that uses the HTTP interfaces: `/mi` and the console by password, the API by token."""
 
     name: Annotated[StrictStr, Field(max_length=64)]
     password: Annotated[Secret, Field(repr=False)] = ""
@@ -53,10 +53,11 @@ def _check_token(setting: str, token: str) -> None:
 
 
 class ControlSettings(SettingsSection):
-    """HTTP management interface (MI) and status page; see docs/management.md."""
+    """HTTP management interface (MI) and console; see docs/management.md."""
 
     removed_settings: ClassVar[dict[str, str]] = {
-        "token_closes_mi": "delete the line; without a password, /mi admits only root and the server's user and group"
+        "token_closes_mi": "delete the line; without a password, /mi admits only root and the server's user and group",
+        "changes": "delete the line; the access level of each account decides what it may change",
     }
 
     http: Annotated[
@@ -65,10 +66,12 @@ class ControlSettings(SettingsSection):
         SettingUnitAnnotation("address"),
         Field(examples=["127.0.0.1:8888"]),
     ] = None
-    """Listening address for management commands (`POST /mi`) and the status page."""
+    """Listening address for management commands (`POST /mi`), the console and the REST API. Without it,
+    `sipherd console` opens 127.0.0.1:8888, or a free port if that one is in use.
+    """
 
     host_names: Annotated[tuple[Domain, ...], Field(max_length=64, examples=[["sip.internal"]]), RELOADABLE] = ()
-    """Further names, with their subdomains, that are accepted in the Host header of the status page and the metrics."""
+    """Further names, with their subdomains, that are accepted in the Host header of the console and the metrics."""
 
     proxies: Annotated[tuple[NetworkAddress, ...], Field(max_length=256), RELOADABLE] = ()
     """Load balancers whose connections to `http` start with a PROXY protocol header (version 1 or 2). The audit log
@@ -89,7 +92,7 @@ class ControlSettings(SettingsSection):
         ),
         RELOADABLE,
     ] = ()
-    """Named credentials. Each has a `password` for `/mi` and the status page, a `token` for the provisioning API, or
+    """Named credentials. Each has a `password` for `/mi` and the console, a `token` for the provisioning API, or
     both. Its `access` is "read-only", which is the default, "support", which changes customers but not the server, or
     "full". With `tenant`, it sees only that domain.
     """
@@ -98,19 +101,15 @@ class ControlSettings(SettingsSection):
     """User name for HTTP Basic authentication."""
 
     password: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_CONTROL_PASSWORD"]), RELOADABLE] = ""
-    """Password for HTTP Basic authentication, with full access. Without this or `accounts`, `/mi` and the status page
+    """Password for HTTP Basic authentication, with full access. Without this or `accounts`, `/mi` and the console
     admit only local clients that run as root, or as the server's user or group.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
 
     api_token: Annotated[Secret, Field(repr=False, examples=["env:SIPHERD_API_TOKEN"]), RELOADABLE] = ""
     """Bearer token that enables the provisioning API at `/api/v1`; see docs/provisioning.md.
-    A reload can change it, but adding or removing it needs a restart.
     `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file.
     """
-
-    changes: StrictBool = False
-    """Add buttons to the status page that end a call and disable or enable a gateway. Read-only accounts get none."""
 
     ignored_warnings: Annotated[
         tuple[Annotated[StrictStr, Field(min_length=4)], ...],
@@ -140,6 +139,10 @@ class ControlSettings(SettingsSection):
         )
         return [account for account in (*implied, *self.accounts) if account.password or account.token]
 
+    def find_password_account(self, name: str) -> ManagementAccount | None:
+        """Return the account with this name, if it has a password."""
+        return next((account for account in self.all_accounts if account.name == name and account.password), None)
+
     @property
     def api_tokens(self) -> list[str]:
         """All tokens of the provisioning API, which is off if there is none."""
@@ -147,7 +150,7 @@ class ControlSettings(SettingsSection):
 
     @property
     def needs_password(self) -> bool:
-        """True if `/mi` and the status page need a password. Otherwise they admit the users of the control socket."""
+        """True if `/mi` and the console need a password. Otherwise they admit the users of the control socket."""
         return bool(self.password or self.accounts or (self.api_token and (self.is_remote or self.proxies)))
 
     @property

@@ -9,7 +9,6 @@ from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.storage.modes import SQL_ONLY
 from workers.settings import cluster_rules
 from workers.settings.gateways import GatewaySettings
-from workers.settings.optional_packages import install_hint_for_missing_packages
 from workers.settings.sections import Config
 from workers.settings.stir import find_stir_config_errors
 
@@ -61,10 +60,7 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
 
 
 def _check_push(config: Config) -> Iterator[SettingProblem]:
-    """Yield the errors in `[push]`, `[webhook]` and `[lookups]`."""
-    if config.uses_http_client and (hint := install_hint_for_missing_packages("lookups", aiohttp="aiohttp")):
-        section = "push" if config.push.supported_providers else "webhook" if config.webhook.url else "lookups"
-        yield (section,), f"[{section}] {hint}"
+    """Yield the errors in `[push]`."""
     if config.push.supported_providers and config.storage.mode == SQL_ONLY:
         yield ("push",), "[push] does not work with [storage] mode sql-only"
 

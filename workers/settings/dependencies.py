@@ -149,7 +149,7 @@ REQUIREMENTS: Final[dict[str, dict[Requirement, str]]] = {
     "metrics": {NOTHING: "listen counters"},
     "control": {
         NOTHING: "http host_names api_token history_hours ignored_warnings",
-        _sibling("http"): "proxies certificate key accounts username password changes",
+        _sibling("http"): "proxies certificate key accounts username password",
         _sibling("password"): "username",
         _sibling("history_hours"): "history_bytes",
     },

@@ -95,8 +95,8 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
     upgrade, they come from another sipherd version.
     """
     now = restart_only_settings(config)
-    if config.control.api_tokens and old.get("control", {}).get("api_token"):
-        del now["control"]["api_token"]  # it can be replaced, but the API cannot be started or stopped
+    if config.needs_database_without_api or (config.control.api_tokens and old.get("control", {}).get("api_token")):
+        del now["control"]["api_token"]  # it matters only if it alone starts or stops the storage process
     if now["node"].pop(_DEFAULTS_VERSION_KEY) != old.get("node", {}).get(_DEFAULTS_VERSION_KEY):
         for (section, name), former_default in _FORMER_DEFAULTS.items():
             is_omitted = name not in getattr(config, section).model_fields_set
@@ -120,9 +120,9 @@ def list_restart_settings(old: dict[str, dict[str, Any]], config: Config) -> lis
 
 
 def _name_as_written(section: str, name: str, config: Config) -> str:
-    """Return the name of a changed setting. The first token starts the API, whichever setting has it."""
+    """Return the name of a changed setting. The first token starts the storage process, whichever setting has it."""
     if (section, name) == ("control", "api_token") and name not in config.control.model_fields_set:
-        return "whether there is a token for the REST API"
+        return "whether there is a token for the REST API, on a server without a database,"
     if section == "dialog" and name in ("enabled", "cdr_file") and name not in config.dialog.model_fields_set:
         return f"{name}, whose default depends on whether there are gateways or other features that need it,"
     return name

@@ -103,9 +103,7 @@ class HttpLookupSettings(SettingsSection):
     """Settings for the lookups process, which makes HTTP requests for the policy."""
 
     enabled: StrictBool = False
-    """Enable `http_get` and `http_post`. `[push]` and `[webhook]` start the process automatically.
-    Needs the extra `lookups`.
-    """
+    """Enable `http_get` and `http_post`. `[push]` and `[webhook]` start the process automatically."""
 
     at_once: Annotated[WholeNumber, Field(ge=1, le=10_000)] = 100
     """Maximum number of concurrent HTTP requests. Further ones fail immediately."""

@@ -210,9 +210,14 @@ class Config(SettingsSection):
     @property
     def needs_storage_process(self) -> bool:
         """True if a storage process is needed: a database is configured or a feature uses one."""
+        return self.needs_database_without_api or bool(self.control.api_tokens)
+
+    @property
+    def needs_database_without_api(self) -> bool:
+        """True if a database is configured, or a feature other than the REST API uses one."""
         has_urls = "urls" in self.storage.model_fields_set
         needs_database = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
-        return has_urls or needs_database or bool(self.control.api_tokens) or self.storage.mode != NO_DB
+        return has_urls or needs_database or self.storage.mode != NO_DB
 
     @property
     def keeps_cdr_copies(self) -> bool:

@@ -151,8 +151,7 @@ def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str,
     paths = settings.paths_by_setting
     if not paths:
         return
-    packages = ("cryptography", "aiohttp") if settings.authorities else ("cryptography",)
-    if hint := install_hint_for_missing_packages("stir", OpenSSL="pyOpenSSL", **{name: name for name in packages}):
+    if hint := install_hint_for_missing_packages("stir", OpenSSL="pyOpenSSL", cryptography="cryptography"):
         yield ("stir",), f"[stir] {hint}"
         return
     for name, problem in list(_file_problems(settings, paths)) or _trust_store_problems(settings):

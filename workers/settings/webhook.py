@@ -92,9 +92,7 @@ class WebhookSettings(SettingsSection):
         AfterValidator(validate_http_url),
         Field(repr=False, examples=["https://user:password@example.com/events"]),
     ] = ""
-    """URL to which events are posted. Needs the extra `lookups`. `"env:NAME"` and
-    `"file:NAME"` read it from an environment variable or a file.
-    """
+    """URL to which events are posted. `"env:NAME"` and `"file:NAME"` read it from an environment variable or a file."""
 
     secret: Annotated[
         Secret, AfterValidator(_validate_secret), Field(repr=False, examples=["env:SIPHERD_WEBHOOK"]), RELOADABLE

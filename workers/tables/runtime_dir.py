@@ -18,6 +18,8 @@ if TYPE_CHECKING:  # keeps control clients from importing the configuration vali
 
 LOCK_FILE: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
+SESSIONS_DIRECTORY: Final = "sessions"  # of the console
+CONSOLE_PORT_FILE: Final = "console.port"  # the port that `sipherd console` has opened, without `[control] http`
 EVENT_HISTORY_FILE: Final = "history.ring"
 HOURLY_STATS_FILE: Final = "hour.json"  # traffic of the last hour
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours

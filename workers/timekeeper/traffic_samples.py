@@ -14,13 +14,13 @@ from workers.runtime.metric_samples import (
     load_traffic_samples,
     save_samples,
 )
-from workers.tables.runtime_dir import HOURLY_STATS_FILE
+from workers.tables.runtime_dir import CONSOLE_PORT_FILE, HOURLY_STATS_FILE
 
 _COUNTERS: Final = (CREATED_DIALOGS, ANSWERED_DIALOGS, FAILED_DIALOGS)
 
 
 class TrafficSampler:
-    """Stores a sample every ten seconds in a file, if the status page is enabled."""
+    """Stores a sample every ten seconds in a file, if the console is configured or has been opened."""
 
     def __init__(self, context: ChildProcessContext) -> None:
         self._context = context
@@ -31,7 +31,9 @@ class TrafficSampler:
     def tick(self, now: int) -> None:
         """Add a sample if one is due at the Unix time `now`, and drop those outside the last hour."""
         context, samples = self._context, self._samples
-        if context.config.control.http is None or (samples and 0 <= now - samples[-1].at < TRAFFIC_SAMPLE_INTERVAL_S):
+        if samples and 0 <= now - samples[-1].at < TRAFFIC_SAMPLE_INTERVAL_S:
+            return
+        if context.config.control.http is None and not self._path.with_name(CONSOLE_PORT_FILE).exists():
             return
         totals = [context.tables.process_table.counter_total(column) for column in _COUNTERS]
         # A total that has decreased was reset by `reset_statistics`.

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from sipherd import cli
 from workers.control.connections import BufferedSocketStream
-from workers.control.metrics import MetricsEndpoint
 from workers.control.operators import Operator
+from workers.control.web.endpoint import HttpEndpoint
 from workers.settings.value_types import Endpoint
 
 UNUSED_PID = 1 << 23  # no process has this PID
@@ -31,16 +32,30 @@ OPERATOR = Operator("root", "pid:1", "socket")
 ADDRESS = Endpoint(host="127.0.0.1", port=9100)
 
 
-def raw_http_response(endpoint: MetricsEndpoint, request: bytes, source: str = "") -> bytes:
-    """Send `request` to `endpoint` and return the raw HTTP response."""
+async def exchange_http(endpoint: HttpEndpoint, request: bytes, source: str = "") -> bytes:
+    """Send `request` to `endpoint` as if from the address `source`, and return the raw HTTP response."""
+    loop, (server, client), response = asyncio.get_running_loop(), socket.socketpair(), bytearray()
 
-    async def exchange() -> bytes:
-        server, client = socket.socketpair()
-        with server, client:
-            client.sendall(request)
-            stream = BufferedSocketStream(server)
-            stream.peer_ip = source
-            await endpoint.handle_connection(stream)
-            return client.recv(1 << 20)
+    async def serve() -> None:
+        stream = BufferedSocketStream(server)
+        stream.peer_ip = source
+        with server.dup() as copy:
+            try:
+                await endpoint.handle_connection(stream)
+            finally:
+                copy.shutdown(socket.SHUT_RDWR)  # a fork has a copy too, because no listener knows this connection
 
-    return asyncio.run(exchange())
+    with server, client, suppress(ConnectionResetError):
+        client.setblocking(False)
+        serving = asyncio.create_task(serve())
+        with suppress(BrokenPipeError):
+            await loop.sock_sendall(client, request)
+        while chunk := await loop.sock_recv(client, 1 << 20):
+            response += chunk
+    await serving
+    return bytes(response)
+
+
+def raw_http_response(endpoint: HttpEndpoint, request: bytes, source: str = "") -> bytes:
+    """Run `exchange_http` in an event loop of its own."""
+    return asyncio.run(exchange_http(endpoint, request, source))

@@ -15,6 +15,8 @@ import orjson
 
 from proxy.errors import SipherdError
 from workers.control.api.requests import BASE_PATH, parse_list_query, parse_query
+from workers.control.api.responses import json_response, problem_response
+from workers.control.web.exchange import WebResponse
 from workers.provisioning.problems import ApiProblem, make_invalid_value_error
 from workers.settings.sections import Config
 from workers.system.iso_times import parse_time_ms
@@ -74,17 +76,17 @@ CDR_SCHEMAS: Final = {
 }
 
 
-def handle_cdr_request(config: Config, path: str, query_string: str) -> bytes:
-    """Return the status code of the response to a GET of one of the two paths, a newline and the body."""
+def handle_cdr_request(config: Config, path: str, query_string: str) -> WebResponse:
+    """Return the response to a GET of one of the two paths."""
     try:
         document = _read_totals(config, query_string) if path == CDR_TOTALS_PATH else _read_page(config, query_string)
-        return b"%d\n%b" % (HTTPStatus.OK, orjson.dumps(document, default=str))
+        return json_response(HTTPStatus.OK, document)
     except ApiProblem as error:
         problem = error
     except SipherdError as error:
         status = HTTPStatus.SERVICE_UNAVAILABLE if config.keeps_cdr_copies else HTTPStatus.CONFLICT
         problem = ApiProblem(status, str(error))
-    return b"%d\n%b" % (problem.status, orjson.dumps(problem.to_problem_json()))
+    return problem_response(problem)
 
 
 def _read_page(config: Config, query_string: str) -> dict[str, Any]:

@@ -8,10 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
-from traceback import format_tb
 from typing import Any, Final, NamedTuple, TypeVar
 
-import h11
 from sqlalchemy import Connection
 
 from workers.control.api.activation import ProvisioningChangeNotAppliedError
@@ -26,6 +24,7 @@ from workers.control.api.requests import (
 )
 from workers.control.commands import CommandRegistry
 from workers.control.operators import Operator
+from workers.control.web.exchange import WebRequest
 from workers.provisioning.changes import WriteRequest, write_records
 from workers.provisioning.problems import ApiProblem, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import ChangedRecords, ProvisioningRecordStore, RecordJson
@@ -72,39 +71,24 @@ class RequestHandler:
         self._write_lock_fd = lock_fd
         self._parsed_request_path, self._api_resource_type = target, target.resource
 
-    def handle(self, request: h11.Request, body: bytes) -> StatusAndBody:
-        """Execute a provisioning API request and return the HTTP status and body. A failure is
-        returned as an error response.
-        """
-        try:
-            return self._dispatch(request, body)
-        except ApiProblem as problem:
-            return problem.status, problem.to_problem_json()
-        except Exception as error:  # noqa: BLE001 - its message might contain a password
-            trace = "".join(format_tb(error.__traceback__))[-2_500:]
-            self._process_context.log.error("API request failed", error=type(error).__name__, trace=trace)
-            failure = ApiProblem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log.")
-            return failure.status, failure.to_problem_json()
-
-    def _dispatch(self, request: h11.Request, body: bytes) -> StatusAndBody:
-        headers = dict(request.headers)
-        if b"if-match" in headers:  # ignoring it would overwrite what the client wants to protect
+    def handle(self, request: WebRequest) -> StatusAndBody:
+        """Execute a provisioning API request and return the HTTP status and body. Raise `ApiProblem` on failure."""
+        headers, body = request.headers, request.body
+        if "if-match" in headers:  # ignoring it would overwrite what the client wants to protect
             raise make_invalid_value_error(("If-Match",), "is not supported, because records have no entity tags")
-        if request.method == b"PATCH":
+        if request.method == "PATCH":
             return self._handle_patch(parse_batch(self._api_resource_type, body, headers, self._config))
         if not self._parsed_request_path.path_segments:
-            after, limit, filters = parse_list_query(
-                self._api_resource_type.filters, request.target.partition(b"?")[2].decode()
-            )
+            after, limit, filters = parse_list_query(self._api_resource_type.filters, request.query)
             return HTTPStatus.OK, self._query_first_reachable_database(
                 lambda store: store.list_records(after, limit, **filters)
             )._asdict()
         record_id = parse_record_id(self._parsed_request_path, self._config)
-        if request.method == b"PUT":
+        if request.method == "PUT":
             write = parse_put(self._api_resource_type, record_id, body, headers)
             result = self._store_and_apply_changes(write, record_id)[0]
             return HTTPStatus.CREATED if result.created_count else HTTPStatus.OK, result.record
-        if request.method == b"DELETE":
+        if request.method == "DELETE":
             resource = self._api_resource_type
             write = WriteRequest(resource.store_class, (), [(record_id, (resource.path_parameters[0].name,))])
             if any(result.deleted_count for result in self._store_and_apply_changes(write, record_id)):

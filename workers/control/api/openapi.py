@@ -11,15 +11,13 @@ from pydantic.json_schema import GenerateJsonSchema, models_json_schema
 from workers.control.api.cdrs import CDR_FILTERS, CDR_SCHEMAS, CDR_TOTALS_PARAMETERS, CDR_TOTALS_PATH, CDRS_PATH
 from workers.control.api.recording import RECORDING_PATH, RECORDING_SCHEMAS
 from workers.control.api.requests import BASE_PATH, DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
-from workers.control.http_endpoint import MAX_BODY_BYTES
+from workers.control.api.responses import JSON_CONTENT_TYPE, PENDING_HEADER, PROBLEM_CONTENT_TYPE
+from workers.control.web.exchange import MAX_BODY_BYTES
 from workers.provisioning.models import User
 from workers.provisioning.resources import ApiResource
 from workers.provisioning.user_stores import DIGEST_ALGORITHM_BY_COLUMN
 from workers.system.version import VERSION
 
-JSON_CONTENT_TYPE: Final = "application/json"
-PROBLEM_CONTENT_TYPE: Final = "application/problem+json"
-PENDING_HEADER: Final = "Sipherd-Pending"
 _SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 
 JsonObject = dict[str, Any]

@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl, unquote
 import orjson
 from pydantic import BaseModel, ValidationError
 
+from workers.control.web.exchange import API_PATH
 from workers.provisioning.changes import WriteRequest
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
 from workers.provisioning.problems import ApiProblem, FieldPath, make_invalid_value_error, problem_from_validation_error
@@ -17,7 +18,7 @@ from workers.provisioning.resources import API_RESOURCES_BY_NAME, ApiResource
 from workers.provisioning.store import ApiWriteOperation
 from workers.settings.sections import Config
 
-BASE_PATH: Final = "/api/v1"
+BASE_PATH: Final = API_PATH
 _HTTP_METHODS_FOR_COLLECTION: Final = ("GET", "HEAD", "PATCH")
 _HTTP_METHODS_FOR_ONE_RECORD: Final = ("GET", "HEAD", "PUT", "DELETE")
 DEFAULT_PAGE_SIZE: Final = 100
@@ -94,14 +95,14 @@ def parse_list_query(filter_names: Collection[str], query: str) -> tuple[str, in
     return after, int(limit), values
 
 
-def _is_create_only(headers: dict[bytes, bytes]) -> bool:
-    condition = headers.get(b"if-none-match")
-    if condition not in (None, b"*"):
+def _is_create_only(headers: dict[str, str]) -> bool:
+    condition = headers.get("if-none-match")
+    if condition not in (None, "*"):
         raise make_invalid_value_error(("If-None-Match",), "must be *, because records have no entity tags")
     return condition is not None
 
 
-def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[bytes, bytes]) -> WriteRequest:
+def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[str, str]) -> WriteRequest:
     """Parse and validate a provisioning PUT request, and return the write that it asks for."""
     fields = _load_json(body)
     if isinstance(fields, dict) and fields.get("id") == record_id:
@@ -110,7 +111,7 @@ def parse_put(resource: ApiResource, record_id: str, body: bytes, headers: dict[
     return WriteRequest(resource.store_class, [entry], is_create_only=_is_create_only(headers))
 
 
-def parse_batch(resource: ApiResource, body: bytes, headers: dict[bytes, bytes], config: Config) -> WriteRequest:
+def parse_batch(resource: ApiResource, body: bytes, headers: dict[str, str], config: Config) -> WriteRequest:
     """Parse and validate a provisioning PATCH request, and return the writes and deletions that it asks for."""
     batch: Any = _validate(resource.patch_request_model, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_RECORDS_PER_BATCH_REQUEST:

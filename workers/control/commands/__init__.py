@@ -128,9 +128,10 @@ class CommandRegistry(CommandGroup):
     def call_as(
         self, operator: Operator, name: str, params: list[Any] | dict[str, Any], pending: list[str] | None = None
     ) -> Any:
-        """Run a command for an operator. A change needs full access, and is logged whatever its result.
+        """Run a command for an operator. A change needs the access that it declares, and is logged in any case.
 
         A change goes to the nodes that it concerns. `pending` receives why it is not known to be in effect on some.
+        The caller must check that the command concerns only the operator's tenant, if there is one.
         """
         change, pending = self.describe_change(name, params), [] if pending is None else pending
         if change is None and operator.is_peer:
@@ -139,9 +140,11 @@ class CommandRegistry(CommandGroup):
             return self.call(name, params)
         result: object = "failed"
         try:
-            if not operator.may_change_server:
-                raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
             declaration = get_declaration(self._commands[change[0]])
+            if not operator.may_change_customers:
+                raise CommandError(FORBIDDEN, f"The account {operator.name} is read-only")
+            if not (operator.may_change_server or declaration.is_for_support):
+                raise CommandError(FORBIDDEN, f"The account {operator.name} may change customers, but not the server")
             key = declaration.build_lasting_key(*change)
             tag = str(change[1].get("tag", "")) if declaration.scope == Scope.ACTIVE_NODE else ""
             request = PeerRequest(change[0], params, operator.name_for_peers, False, key, declaration.ends, tag)

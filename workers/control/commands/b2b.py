@@ -172,6 +172,7 @@ class B2bCommands(DialogCommandBase):
     @command(
         changes=True,
         scope=Scope.ACTIVE_NODE,
+        is_for_support=True,
         parameters={"key": "The key of a session or of a leg, as b2b_list shows it."},
     )
     def b2b_terminate_call(self, key: str) -> str:

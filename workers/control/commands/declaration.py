@@ -50,6 +50,7 @@ class Declaration:
 
     changes: bool | str
     scope: Scope
+    is_for_support: bool
     is_removal: bool
     lasts_per: tuple[str, ...] | None
     ends: str
@@ -80,6 +81,7 @@ def command(
     *,
     changes: bool | str,
     scope: Scope | None = None,
+    is_for_support: bool = False,
     is_removal: bool = False,
     lasts_per: tuple[str, ...] | None = None,
     ends: str = "",
@@ -94,9 +96,9 @@ def command(
     """Declare a method of a `CommandGroup` as a management command. Its docstring is its help.
 
     Args:
-        changes: False if it only reads. A change needs full access, and is written to the audit log. The name of a
-            parameter means that it only reads unless it gets that parameter.
+        changes: False if it only reads. A change is audited. A parameter's name: it changes only if it gets that.
         scope: The nodes on which a change runs. A command that can change something must have one.
+        is_for_support: It changes one customer and diverts no call, so it needs `support` access, not `full`.
         is_removal: It removes something that only some nodes may have, so "not found" on a peer is no failure.
         lasts_per: Its effect lasts in each node's memory, so a node that was down or has restarted runs it later.
             It replaces an earlier one with the same values of these parameters.
@@ -120,6 +122,7 @@ def command(
         function.declaration = Declaration(  # type: ignore[attr-defined]
             changes=changes,
             scope=scope or Scope.THIS_NODE,
+            is_for_support=is_for_support,
             is_removal=is_removal,
             lasts_per=lasts_per,
             ends=ends,

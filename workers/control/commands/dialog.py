@@ -192,6 +192,7 @@ class DialogCommands(DialogCommandBase):
     @command(
         changes=True,
         scope=Scope.ACTIVE_NODE,
+        is_for_support=True,
         secret="extra_hdrs",
         parameters={
             "dialog_id": "The dialog's ID, db_id or Call-ID.",

@@ -142,7 +142,7 @@ class LocationCommands(CommandGroup):
         self._location_editor.add_binding(key, binding, now, wall_ms())
         return "OK"
 
-    @command(changes=True, scope=Scope.REPLICATED, is_fast=True)
+    @command(changes=True, scope=Scope.REPLICATED, is_for_support=True, is_fast=True)
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
         key = self._aor_key(table_name, aor)
@@ -151,7 +151,7 @@ class LocationCommands(CommandGroup):
         self._process_context.log.add_to_event_history(_operator_removal_event(key))
         return "OK"
 
-    @command(changes=True, scope=Scope.REPLICATED, is_fast=True)
+    @command(changes=True, scope=Scope.REPLICATED, is_for_support=True, is_fast=True)
     def ul_rm_contact(self, table_name: str, aor: str, contact: str) -> str:
         """Remove one contact from an AoR."""
         key = self._aor_key(table_name, aor)

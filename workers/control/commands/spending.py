@@ -37,7 +37,7 @@ class SpendingCommands(CommandGroup):
         alert = find_alert(table, name)
         return {"spent": spent} if alert is None else {"spent": spent, "alert": alert.describe()}
 
-    @command(changes=True, scope=Scope.REPLICATED, parameters={"account": _ACCOUNT_HELP})
+    @command(changes=True, scope=Scope.REPLICATED, is_for_support=True, parameters={"account": _ACCOUNT_HELP})
     def spending_reset(self, account: str) -> str:
         """Give an account its whole spending cap again, and dismiss its alert."""
         table, name = self._open_table(), encode_account(account.encode())

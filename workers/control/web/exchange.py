@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from workers.control.operators import Operator
+
+API_PATH: Final = "/api/v1"
+LOGIN_PATH: Final = "/login"
+MAX_BODY_BYTES: Final = 1 << 20
+MAX_UPLOAD_BYTES: Final = 32 << 20  # for the paths that take a file
+READ_METHODS: Final = ("GET", "HEAD")
+TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 
 
 class UploadedFile(NamedTuple):
@@ -36,3 +43,16 @@ class WebResponse(NamedTuple):
     body: bytes
     content_type: str
     headers: tuple[tuple[str, str], ...] = ()
+
+
+class Rejection(Exception):
+    """Rejects a request in the control process. An underscore in a header's name stands for a hyphen."""
+
+    def __init__(self, status: HTTPStatus, reason: str = "", **headers: str) -> None:
+        super().__init__(reason or status.phrase)
+        self.status = status
+        self.headers = tuple((name.replace("_", "-"), value) for name, value in headers.items())
+
+    def to_text_response(self) -> WebResponse:
+        """Return the rejection as plain text."""
+        return WebResponse(self.status, f"{self}\n".encode(), TEXT_PLAIN, self.headers)

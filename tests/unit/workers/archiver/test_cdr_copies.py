@@ -569,7 +569,7 @@ def test_index_is_built_at_low_priority_and_again_after_a_crash_or_a_deletion(cl
 
 def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
     def get(query, path=CDRS_PATH):
-        status, _, body = handle_cdr_request(node.config, path, query).partition(b"\n")
+        status, body, *_ = handle_cdr_request(node.config, path, query)
         return int(status), json.loads(body)
 
     (node,) = cluster.create(1)

@@ -472,7 +472,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(context, monk
             listener.setblocking(False)
             clients.append(stack.enter_context(socket.create_connection(listener.getsockname())))
             clients[-1].sendall(request)
-        monkeypatch.setattr("workers.control.http_endpoint._listen", lambda at: listeners[at.port])
+        monkeypatch.setattr("workers.control.web.endpoint._open_listener", lambda at: listeners[at.port])
         context.config = with_setting(context.config, "metrics", "listen", parse_endpoint("127.0.0.1:9090"))
         context.config = with_setting(context.config, "control", "http", parse_endpoint("127.0.0.1:8888"))
         context.stop_fd, context.supervisor_liveness_fd = os.eventfd(0), os.eventfd(0)
@@ -482,7 +482,7 @@ def test_wakeup_triggers_heartbeat_and_last_http_requests_complete(context, monk
         monkeypatch.setattr(control, "SHUTDOWN_GRACE_S", 60.0)
         assert control.run(context) == 0
         assert [each.fileno() for each in listeners.values()] == [-1, -1]
-        assert [client.recv(12) for client in clients] == [b"HTTP/1.1 503", b"HTTP/1.1 200"]
+        assert [client.recv(12) for client in clients] == [b"HTTP/1.0 503", b"HTTP/1.0 200"]
     os.close(context.stop_fd), os.close(context.supervisor_liveness_fd)
 
 

@@ -380,7 +380,7 @@ def test_client_waits_for_control_socket_and_complete_response(tmp_path, log, mo
     async def reply(stream: BufferedSocketStream) -> None:
         request = await stream.read_until(b"\n", LIMIT)
         assert request == b'{"jsonrpc": "2.0", "id": 1, "method": "ps", "params": ["x"]}\n'
-        await (stream.read() if response is None else stream.send(response))
+        await (stream.read_until(b"\n", LIMIT) if response is None else stream.send(response))
 
     def starts(directory: Path) -> bool:
         return bool((directory / "soon").rename(directory / CONTROL_SOCKET))
@@ -410,7 +410,7 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
         while len(checks) < 2:
             await asyncio.sleep(0.001)
         if reads:  # closing with unread data resets the connection
-            await stream.read()
+            await stream.read_until(b"\n", LIMIT)
             await stream.send(b"1]\n")
 
     async def scenario() -> None:
@@ -485,7 +485,7 @@ def test_read_until_stops_at_delimiter_or_end_of_stream():
         assert await reading == b"a\r\n\r\n"
         loop.call_soon(client_end.sendall, b"\nrest")
         assert await stream.read_until(b"\n", LIMIT) == LONGEST
-        assert await stream.read() == b"rest"
+        assert await stream.read_until(b"t", LIMIT) == b"rest"
         client_end.sendall(b"rest")
         client_end.shutdown(socket.SHUT_WR)
         assert await stream.read_until(b"\n", LIMIT) == b"rest"

@@ -1,4 +1,4 @@
-"""Without a password, `/mi` and the status page admit only the users of the control socket."""
+"""Without a password, `/mi` and the console admit only the users of the control socket."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.workers.echo_console import use_echo_console
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.connections import BufferedSocketStream
-from workers.control.http_commands import HttpCommandEndpoint
 from workers.control.operators import Operator
+from workers.control.web.management import ManagementEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.value_types import Endpoint
 from workers.system.socket_owner import find_peer_uid
@@ -54,7 +55,7 @@ def send_as(context: Any, uid: int, start: str, headers: str = "", **settings: A
     control = ControlSettings.model_validate({"http": "127.0.0.1:8888", **settings})
     context.config = context.config.model_copy(update={"control": control})
     address = Endpoint("127.0.0.1", 8888)
-    endpoint = HttpCommandEndpoint(context, address, run, CommandRegistry(context), ForkedProcessRunner(context))
+    endpoint = ManagementEndpoint(context, address, run, CommandRegistry(context), ForkedProcessRunner(context))
     with connecting_as(uid) as (server, client):
         client.sendall(f"{start} HTTP/1.1\r\n{headers}Content-Length: 2\r\n\r\n{{}}".encode())
         client.shutdown(socket.SHUT_WR)  # as netcat does
@@ -64,7 +65,8 @@ def send_as(context: Any, uid: int, start: str, headers: str = "", **settings: A
 
 @pytest.mark.parametrize("settings", [{}, {"api_token": "9f3c"}], ids=["no credentials", "a token"])
 @pytest.mark.parametrize("start", ["POST /mi", "GET /"])
-def test_other_local_user_is_rejected(context, lines, start, settings):
+def test_other_local_user_is_rejected(context, lines, monkeypatch, start, settings):
+    use_echo_console(monkeypatch)
     assert send_as(context, NOBODY.pw_uid, start, **settings) == (403, [])
     assert "login refused" in lines[0]
     assert send_as(context, 0, start, **settings)[0] == 200

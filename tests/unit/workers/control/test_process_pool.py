@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from workers.control.child_processes import ForkedProcessRunner
-from workers.control.process_pool import PoolResult, ProcessPool
+from workers.control.process_pool import PoolLimits, PoolResult, ProcessPool
 
 
 def serve(action: str, data: bytes = b"") -> PoolResult:
@@ -21,8 +21,9 @@ def serve(action: str, data: bytes = b"") -> PoolResult:
     return PoolResult(data or b"%d" % os.getpid(), action != "fail")
 
 
-def make_pool() -> ProcessPool:
-    return ProcessPool(ForkedProcessRunner(SimpleNamespace(disable_heartbeat=lambda: None)), serve, lambda: None)
+def make_pool(**limits: float) -> ProcessPool:
+    runner = ForkedProcessRunner(SimpleNamespace(disable_heartbeat=lambda: None))
+    return ProcessPool(runner, serve, lambda: None, PoolLimits(**limits))
 
 
 def test_process_is_reused_until_it_fails_or_the_configuration_changes():
@@ -45,3 +46,14 @@ def test_crashed_or_cancelled_request_affects_no_other():
         return await pool.run(1, "ok", b"bob's record")
 
     assert asyncio.run(run_after_failures()) == b"bob's record"
+
+
+def test_only_one_process_waits_long_for_the_next_request(monkeypatch):
+    async def count_idle_processes() -> list[int]:
+        pool = make_pool(idle_s=600.0)
+        pids = await asyncio.gather(*(pool.run(1, "ok") for _ in range(3)))
+        await asyncio.sleep(0.01)
+        return [len({*pids}), len(pool._idle)]
+
+    monkeypatch.setattr("workers.control.process_pool._SPARE_IDLE_S", 0.0)
+    assert asyncio.run(count_idle_processes()) == [3, 1]

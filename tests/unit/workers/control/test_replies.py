@@ -102,7 +102,6 @@ TABLES = {
 NOW = 1_700_000_000  # 2023-11-14 23:13:20 at UTC+1
 SETTINGS = """
 listen.udp = ["192.0.2.10:5060", "192.0.2.11:5060"]
-control.changes = true
 dialog.enabled = true
 dialog.capacity = 100
 dialog.db_mode = "realtime"

@@ -17,7 +17,6 @@ from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.tracing.message_store import TracedMessage, TracedMessageStore
-from tests.support.workers.changed_settings import with_setting
 from workers.control.charts import DAY, render_day_charts, render_hour_charts, svg_path
 from workers.control.commands import CommandRegistry
 from workers.control.event_text import format_clock_time, format_event_sentence, format_rejection_sentence
@@ -46,7 +45,7 @@ GATEWAYS = {"c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri"
 
 @pytest.fixture
 def context(context):
-    settings = {"gateways": GATEWAYS, "control": {"changes": True}}
+    settings = {"gateways": GATEWAYS}
     config = Config.model_validate({**context.config.model_dump(exclude_unset=True), **settings})
     context.config = config
     return context
@@ -353,12 +352,12 @@ def test_history_is_limited_to_newest_events(context, timekeeper, monkeypatch):
     assert visible_text(page(context, q="777888")).count("777888@x") == 2
 
 
-def test_read_only_page_has_no_buttons(context):
+def test_read_only_page_has_no_buttons(context, monkeypatch):
     assert "Disable" in page(context, gateway="north")
     # the form gives no target state
     run_button_action(CommandRegistry(context).call, {"gateway": "north"})
     assert "north up" in visible_text(page(context))
-    context.config = with_setting(context.config, "control", "changes", False)
+    monkeypatch.setattr(StatusPage.__init__, "__defaults__", (False,))  # may_change
     call = {"ID": "1", "callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
     calls = page_with_results(context, "c", dlg_find={"Dialogs": [call]})
     assert "ringing" in calls

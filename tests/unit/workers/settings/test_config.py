@@ -397,26 +397,17 @@ def test_derived_settings(tmp_path, text, attribute, value):
 @pytest.mark.parametrize(
     "text", ["[push]\nurl = 'http://h/'", "[webhook]\nurl = 'http://h/'", "[lookups]\nenabled = true"]
 )
-def test_http_features_enable_lookups_process(tmp_path, monkeypatch, text):
+def test_http_features_enable_lookups_process(tmp_path, text):
     file = tmp_path / "s.toml"
     file.write_text(f"\n{text}")
     assert "lookups" in [spec.role for spec in build_child_process_specs(load_config(file))]
-    monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError) as caught:
-        load_config(file)
-    (error,) = caught.value.errors
-    expected = f"needs the package aiohttp: {sys.executable} -m pip install 'sipherd[lookups]'"
-    assert f":2: {text.splitlines()[0]} {expected}" in error
 
 
 def test_push_credentials_require_their_packages(tmp_path, monkeypatch):
-    text = "[push]\ngoogle_account = '/dev/null'"
-    for installed, expected in (
-        ({"aiohttp"}, '2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT'),
-        ({"httpx2", "jwt"}, "1: [push] needs the package aiohttp"),
-    ):
-        monkeypatch.setattr(optional_packages, "find_spec", dict.fromkeys(installed, True).get)
-        assert [error.startswith(expected) for error in config_errors(tmp_path, text)] == [True]
+    monkeypatch.setattr(optional_packages, "find_spec", lambda name: None)
+    (error,) = config_errors(tmp_path, "[push]\ngoogle_account = '/dev/null'")
+    remedy = f"{sys.executable} -m pip install 'sipherd[push]'"
+    assert error.startswith(f'2: [push] google_account "/dev/null" needs the packages httpx2 and PyJWT: {remedy}')
 
 
 def test_listener_with_advertised_address():

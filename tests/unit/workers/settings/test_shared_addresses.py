@@ -42,8 +42,10 @@ def test_weight_in_a_listed_set(load, order, weight):
     )
 
 
-def test_first_token_of_an_account_is_not_called_api_token(load):
-    text = '[storage]\nurls = ["sqlite:///x"]\n[auth]\nenabled = true\n[control]\nhttp = "127.0.0.1:8888"\n'
+@pytest.mark.parametrize("database", ["", '[storage]\nurls = ["sqlite:///x"]\n', "[auth]\nenabled = true\n"])
+def test_first_token_needs_a_restart_only_to_start_the_storage_process(load, database):
+    text = f'{database}[control]\nhttp = "127.0.0.1:8888"\n'
     running = restart_only_settings(load(text))
-    (error,) = restart_required_errors(running, load(text + 'accounts = [{ name = "portal", token = "t" }]'))
-    assert error.startswith("[control] whether there is a token for the REST API cannot be changed")
+    errors = restart_required_errors(running, load(text + 'accounts = [{ name = "portal", token = "t" }]'))
+    expected = "[control] whether there is a token for the REST API, on a server without a database, cannot be"
+    assert [error.startswith(expected) for error in errors] == ([] if database else [True])
