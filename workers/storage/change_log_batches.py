@@ -40,8 +40,8 @@ def read_last_batch(connection: Connection) -> int:
 
 
 def create_batch(connection: Connection, now_ns: int) -> tuple[bool, bool]:
-    """Put the oldest entries without a batch into a new one. Return whether there were any, and whether it is full."""
-    query = _ENTRIES.where(_table.c.batch.is_(None)).order_by(_table.c.batch, _table.c.id).limit(_MAX_BATCH_ENTRIES)
+    """Put some entries without a batch into a new one. Return whether there were any, and whether it is full."""
+    query = _ENTRIES.where(_table.c.batch.is_(None)).limit(_MAX_BATCH_ENTRIES)
     ids, size = [], 0
     for row in connection.execute(query).all():
         if size >= SYNC_RESPONSE_TARGET_BYTES:
