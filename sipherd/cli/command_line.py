@@ -141,7 +141,7 @@ def run_server(config: Path) -> None:
     quick_commands.run(config)
 
 
-@register_subcommand("demo", declare_argument("--keep", action="store_true", help="keep running for your softphone"))
+@register_subcommand("demo", declare_argument("--keep", action="store_true", help="keep running as a small provider"))
 def show_failover(keep: bool) -> int:
     """Show a failover between two local nodes during calls. Exit status 1 if a call is lost."""
     from sipherd.demo.scenario import run_demo

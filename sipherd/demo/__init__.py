@@ -1,1 +1,1 @@
-"""`sipherd demo`: a failover between two real nodes on the loopback interface, as phones see it."""
+"""`sipherd demo`: a failover between two real nodes on the loopback interface, and a small provider on them."""

@@ -1,4 +1,4 @@
-"""The user agent of `sipherd test-call`: the demo's phone with a user's account."""
+"""The demo's phone with a user's account. It is also the user agent of `sipherd test-call`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ class AccountPhone(Phone):
 
     async def _request(self, leg: PhoneDialog, method: str, sdp: str = "") -> SipMessage | None:
         digest = DigestClient(self.user.encode(), self._password.encode())
-        headers = [f"Expires: {self._expires_s}"] if method == "REGISTER" else [f"Subject: {self._subject}"]
+        subject = [f"Subject: {self._subject}"] if self._subject else []
+        headers = [f"Expires: {self._expires_s}"] if method == "REGISTER" else subject
         while True:
             leg.cseq += 1
             credentials = digest.authorization_headers(

@@ -10,7 +10,8 @@ import struct
 import time
 from typing import Any, Final, cast
 
-_PACKET_INTERVAL_S: Final = 0.02
+PACKET_INTERVAL_S: Final = 0.02
+CLOCK_RATE_HZ: Final = 8_000
 _PCMU_SILENCE: Final = b"\xff" * 160
 _RTP_HEADER: Final = struct.Struct("!BBHI")  # without the SSRC
 _RTP_VERSION_2: Final = 0x80
@@ -21,10 +22,11 @@ class AudioStream(asyncio.DatagramProtocol):
 
     transport: asyncio.DatagramTransport
 
-    def __init__(self, is_echo: bool) -> None:
+    def __init__(self, is_echo: bool, packet_interval_s: float = PACKET_INTERVAL_S) -> None:
         self.last_packet_at = 0.0
         self.longest_gap_s = 0.0
         self._is_echo = is_echo
+        self._packet_interval_s = packet_interval_s
         self._ssrc = secrets.token_bytes(4)
         self.destination: tuple[str, int] | None = None
 
@@ -54,9 +56,11 @@ class AudioStream(asyncio.DatagramProtocol):
 
     async def play(self) -> None:
         """Send packets until the socket is closed."""
+        started_at = time.monotonic()
         for number in itertools.takewhile(lambda _: not self.transport.is_closing(), itertools.count()):
-            self._send(_RTP_HEADER.pack(_RTP_VERSION_2, 0, number % 65_536, number * len(_PCMU_SILENCE)), _PCMU_SILENCE)
-            await asyncio.sleep(_PACKET_INTERVAL_S)
+            timestamp = round(number * self._packet_interval_s * CLOCK_RATE_HZ)
+            self._send(_RTP_HEADER.pack(_RTP_VERSION_2, 0, number % 65_536, timestamp), _PCMU_SILENCE)
+            await asyncio.sleep(started_at + (number + 1) * self._packet_interval_s - time.monotonic())
 
     def _send(self, header: bytes, payload: bytes) -> None:
         if self.destination:

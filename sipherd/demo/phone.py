@@ -1,4 +1,4 @@
-"""The demo's user agent, which plays the phones and the carrier. It shares no code with the server that it observes."""
+"""The base of the demo's user agents. It shares no code with the server that it observes."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import email
 import re
 import secrets
 from collections.abc import Coroutine, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
 from sipherd.demo.audio import AudioStream
 
 _T1_S: Final = 0.5
 _MAX_TRANSMISSIONS: Final = 10
+TRANSACTION_TIMEOUT_S: Final = 64 * _T1_S  # no retransmission arrives later
 _COMPACT_NAMES: Final = {"Via": "v", "From": "f", "To": "t", "Call-ID": "i", "Contact": "m"}
 
 
@@ -27,6 +28,11 @@ class SipMessage:
         self._headers = email.message_from_string(head)
         self.status = int(match[1]) if (match := re.match(r"SIP/2.0 (\d+)", start_line)) else 0
         self.method = self["CSeq"].rpartition(" ")[2]
+
+    @property
+    def contact_uri(self) -> str:
+        """The URI in Contact."""
+        return self["Contact"].rpartition("<")[2].partition(">")[0]
 
     def __getitem__(self, name: str) -> str:
         names = name.lower(), _COMPACT_NAMES.get(name)
@@ -54,8 +60,10 @@ class Phone(asyncio.DatagramProtocol):
         self.user = user
         self.domain = "{}:{}".format(*server)
         self.calls: dict[str, AudioStream] = {}  # by Call-ID
+        self.fixed_headers: list[str] = []  # for every message
         self._server = server
         self._tag = secrets.token_hex(4)
+        self._registration: PhoneDialog | None = None
         self._pending: dict[tuple[str, str], asyncio.Future[SipMessage]] = {}  # by Call-ID and CSeq
         self._ended_calls: set[str] = set()
         self._callees_by_call_id: dict[str, list[str]] = {}  # the To header of each 2xx, the first one first
@@ -67,7 +75,9 @@ class Phone(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, _source: Any) -> None:
         """Respond to a request, or complete the transaction of a final response."""
-        message = SipMessage(data)
+        self._on_message(SipMessage(data))
+
+    def _on_message(self, message: SipMessage) -> None:
         if message.status == 200 and message.method == "INVITE":
             self._on_answer(message)
         if message.status >= 200 and (result := self._pending.pop((message["Call-ID"], message["CSeq"]), None)):
@@ -85,10 +95,17 @@ class Phone(asyncio.DatagramProtocol):
         return (await asyncio.get_running_loop().create_datagram_endpoint(lambda: self, (host, 0)))[0]
 
     async def register(self) -> bool:
-        """Register for an hour; return True on success."""
-        leg = self._create_leg(self.user)
-        leg.target = f"sip:{self.domain}"
-        return await self._request(leg, "REGISTER") is not None
+        """Register, or refresh the registration; return True on success."""
+        self._registration = self._registration or replace(self._create_leg(self.user), target=f"sip:{self.domain}")
+        return await self._request(self._registration, "REGISTER") is not None
+
+    def close(self) -> None:
+        """Close all sockets, without ending the calls."""
+        for task in self._tasks:
+            task.cancel()
+        for audio in self.calls.values():
+            audio.transport.close()
+        self.transport.close()
 
     async def ping(self, timeout_s: float) -> bool:
         """Send one OPTIONS to the server; return True if it responds with 200 in time."""
@@ -99,7 +116,9 @@ class Phone(asyncio.DatagramProtocol):
 
     async def call(self, user: str, domain: str = "") -> PhoneDialog | None:
         """Call a user or a number and send audio; return None unless the call is answered."""
-        leg, audio = self._create_leg(user, domain), await self._open_audio(is_echo=False)
+        return await self._invite(self._create_leg(user, domain), await self._open_audio(AudioStream(is_echo=False)))
+
+    async def _invite(self, leg: PhoneDialog, audio: AudioStream) -> PhoneDialog | None:
         if (answer := await self._request(leg, "INVITE", audio.sdp)) is None:
             audio.transport.close()
             return None
@@ -115,17 +134,21 @@ class Phone(asyncio.DatagramProtocol):
 
     def _acknowledge(self, answer: SipMessage) -> PhoneDialog:
         """Send the ACK for a 2xx, and return its dialog."""
-        target = answer["Contact"].rpartition("<")[2].partition(">")[0]
         routes = re.findall("<[^>]*>", answer["Record-Route"])[::-1]
         cseq = int(answer["CSeq"].partition(" ")[0])
-        leg = PhoneDialog(answer["From"], answer["To"], target, answer["Call-ID"], routes, cseq)
+        leg = PhoneDialog(answer["From"], answer["To"], answer.contact_uri, answer["Call-ID"], routes, cseq)
         self.transport.sendto(self._build_request(leg, "ACK"), self._server)
         return leg
 
     def _on_answer(self, answer: SipMessage) -> None:
-        """Hang up on each further callee that answers a forked call (RFC 3261 §13.2.2.4)."""
-        callees = self._callees_by_call_id.setdefault(answer["Call-ID"], [answer["To"]])
-        if answer["To"] not in callees:
+        """ACK a retransmitted 2xx, and hang up on each further callee of a forked call (RFC 3261 §13.2.2.4)."""
+        call_id = answer["Call-ID"]
+        if (callees := self._callees_by_call_id.get(call_id)) is None:
+            self._callees_by_call_id[call_id] = [answer["To"]]
+            asyncio.get_running_loop().call_later(2 * TRANSACTION_TIMEOUT_S, self._callees_by_call_id.pop, call_id)
+        elif answer["To"] in callees:
+            self._acknowledge(answer)
+        else:
             callees.append(answer["To"])
             self._start_task(self._request(self._acknowledge(answer), "BYE"))
 
@@ -134,8 +157,8 @@ class Phone(asyncio.DatagramProtocol):
         target = f"sip:{user}@{domain}" if user else f"sip:{domain}"
         return PhoneDialog(f"<sip:{self.user}@{self.domain}>;tag={self._tag}", f"<{target}>", target)
 
-    async def _open_audio(self, is_echo: bool) -> AudioStream:
-        audio, host = AudioStream(is_echo), self.transport.get_extra_info("sockname")[0]
+    async def _open_audio(self, audio: AudioStream) -> AudioStream:
+        host = self.transport.get_extra_info("sockname")[0]
         await asyncio.get_running_loop().create_datagram_endpoint(lambda: audio, (host, 0))
         return audio
 
@@ -143,6 +166,7 @@ class Phone(asyncio.DatagramProtocol):
         if audio := self.calls.pop(call_id, None):
             audio.transport.close()
             self._ended_calls.add(call_id)
+            asyncio.get_running_loop().call_later(TRANSACTION_TIMEOUT_S, self._ended_calls.discard, call_id)
         return audio is not None
 
     def _start_task(self, coroutine: Coroutine[None, None, object]) -> None:
@@ -174,7 +198,7 @@ class Phone(asyncio.DatagramProtocol):
     async def _on_request(self, request: SipMessage) -> None:
         call_id, is_in_dialog = request["Call-ID"], ";tag=" in request["To"]
         if request.method == "INVITE" and not is_in_dialog and call_id not in self.calls:
-            self.calls[call_id] = await self._open_audio(is_echo=True)
+            self.calls[call_id] = await self._open_audio(AudioStream(is_echo=True))
         if audio := self.calls.get(call_id):
             audio.apply_remote_sdp(request.body)
         if request.method == "ACK":
@@ -182,17 +206,21 @@ class Phone(asyncio.DatagramProtocol):
         is_accepted = audio is not None or not is_in_dialog
         if request.method == "BYE":
             is_accepted = self._end_call(call_id) or call_id in self._ended_calls
+        sdp = audio.sdp if audio and request.method == "INVITE" else ""
+        status = "200 OK" if is_accepted else "481 Call Does Not Exist"
+        self.transport.sendto(self._build_response(request, status, sdp), self._server)
+
+    def _build_response(self, request: SipMessage, status: str, sdp: str = "", contact: str = "") -> bytes:
         lines = [
-            "SIP/2.0 200 OK" if is_accepted else "SIP/2.0 481 Call Does Not Exist",
+            f"SIP/2.0 {status}",
             *(
                 f"{name}: {request[name]}"
                 for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq")
                 if request[name]
             ),
-            f"To: {request['To']}" + ("" if is_in_dialog else f";tag={self._tag}"),
+            f"To: {request['To']}" + ("" if ";tag=" in request["To"] else f";tag={self._tag}"),
         ]
-        sdp = audio.sdp if audio and request.method == "INVITE" else ""
-        self.transport.sendto(self._encode(lines, sdp), self._server)
+        return self._encode(lines, sdp, contact)
 
     def _build_request(self, leg: PhoneDialog, method: str, sdp: str = "", headers: Iterable[str] = ()) -> bytes:
         lines = [
@@ -208,6 +236,7 @@ class Phone(asyncio.DatagramProtocol):
         ]
         return self._encode(lines, sdp)
 
-    def _encode(self, lines: list[str], sdp: str) -> bytes:
+    def _encode(self, lines: list[str], sdp: str, contact: str = "") -> bytes:
+        contact = contact or f"<sip:{self.user}@{self.address}>"
         content = ["Content-Type: application/sdp"] * bool(sdp) + [f"Content-Length: {len(sdp)}"]
-        return "\r\n".join([*lines, f"Contact: <sip:{self.user}@{self.address}>", *content, "", sdp]).encode()
+        return "\r\n".join([*lines, f"Contact: {contact}", *self.fixed_headers, *content, "", sdp]).encode()

@@ -3,35 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
-import secrets
 import shlex
 import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.errors import SipherdError
-from sipherd.demo.node import DemoNode, PairSetup
+from sipherd.demo.configuration import STAFF
+from sipherd.demo.installation import POLL_INTERVAL_S, STEP_TIMEOUT_S, Installation, open_installation, wait_until
 from sipherd.demo.phone import Phone, PhoneDialog
+from sipherd.demo.population import DESK_PHONE, LAB, SOFTPHONE, Account
 from sipherd.demo.results import DemoResults
-from workers.clusterer.keys import generate_key_pair
-from workers.settings.value_types import Endpoint
+from sipherd.demo.traffic import place_one_of_each, place_random_calls
 
 _CALL_COUNT: Final = 8
-_SIP_PORT: Final = 15060  # a softphone may listen on port 5060 of all addresses
+_CALLEE: Final = Account(f"echo@{LAB}", "Echo test", DESK_PHONE)
+_CALLERS: Final = [Account(f"phone{n}@{LAB}", f"Test phone {n}", DESK_PHONE) for n in range(1, _CALL_COUNT + 1)]
 _TALK_S: Final = 1.5
-_POLL_INTERVAL_S: Final = 0.05
-_START_TIMEOUT_S: Final = 60.0
-_STEP_TIMEOUT_S: Final = 15.0
 _ADDRESS_NOTE: Final = """\
 In production, keepalived moves a virtual IP, which needs root. Here both nodes have a socket on
 one loopback address. The demo unblocks the standby's socket when that node reports its peer as down.
@@ -48,34 +44,15 @@ def run_demo(keep_running: bool) -> int:
 
 
 async def _run_in(directory: Path, keep_running: bool) -> int:
-    network = f"127.{128 + secrets.randbelow(64)}.{secrets.randbelow(256)}"  # so that demos can run side by side
-    sip, rtpengine = Endpoint(f"{network}.100", _SIP_PORT), shutil.which("rtpengine") or ""
-    users = ["carrier", "echo", *(f"phone{number + 1}" for number in range(_CALL_COUNT))]
-    carrier, callee, *callers = phones = [Phone(user, (sip.host, sip.port)) for user in users]
-    with ExitStack() as stack:
-        for host, phone in enumerate(phones, 10):
-            stack.enter_context(closing(await phone.open_socket(f"{network}.{host}")))
-        generate_key_pair(directory / "cluster.key")
-        setup = PairSetup(directory, network, sip, carrier.address, secrets.token_hex(32), rtpengine)
-        nodes = [stack.enter_context(closing(DemoNode(number, setup))) for number in (1, 2)]
-        demo = _Demo(setup, nodes, callers, [callee, carrier])
+    async with open_installation(directory) as installation:
+        demo = _Demo(installation)
         await demo.start_nodes()
         results = await demo.measure_failover(await demo.place_calls())
         _say(*results.format_lines(), sep="\n")
         if keep_running:
             with suppress(asyncio.CancelledError):  # Ctrl-C
-                await demo.serve_softphones()
+                await demo.run_provider()
     return 0 if results.is_success else 1
-
-
-async def _wait_until(condition: Callable[[], object], timeout_s: float = _STEP_TIMEOUT_S) -> bool:
-    """Return True once the condition holds, or False after the timeout. A thread checks it, so RTP is not delayed."""
-    deadline = time.monotonic() + timeout_s
-    while not await asyncio.to_thread(condition):
-        if time.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(_POLL_INTERVAL_S)
-    return True
 
 
 async def _wait_for_enter() -> None:
@@ -97,24 +74,18 @@ def _name_program() -> str:
 class _Demo:
     """The pair and its phones."""
 
-    def __init__(self, setup: PairSetup, nodes: list[DemoNode], callers: list[Phone], callees: list[Phone]) -> None:
-        self._setup, self._nodes, self._callers, self._callees = setup, nodes, callers, callees
-        self._active, self._standby = nodes
+    def __init__(self, installation: Installation) -> None:
+        self._installation, self._setup, self._provider = installation, installation.setup, installation.provider
+        self._callers: list[Phone] = []
+        self._callees: list[Phone] = []
 
     async def start_nodes(self) -> None:
         relays = ", each with an rtpengine" if self._setup.rtpengine else ""
         _say(f"{_ADDRESS_NOTE}\nStarting two nodes on udp {self._setup.sip}{relays}.")
-        for node in self._nodes:
-            node.start()
-        await self._wait_for_replication()
-        self._active.take_address()
-
-    async def _wait_for_replication(self) -> None:
-        def is_replicated() -> bool:
-            return all(UP_TO_DATE_TEXT in node.read_cluster_status().get("nodes", {}).values() for node in self._nodes)
-
-        if not await _wait_until(is_replicated, _START_TIMEOUT_S):
-            raise SipherdError(f"the nodes did not form a cluster within {_START_TIMEOUT_S:.0f} s")
+        await self._installation.start()
+        await self._provider.add_users(self._installation.active, [_CALLEE, *_CALLERS])
+        self._callers = [self._provider.phones[account.aor] for account in _CALLERS]
+        self._callees = [self._provider.phones[_CALLEE.aor], self._provider.north]
 
     async def place_calls(self) -> dict[Phone, PhoneDialog]:
         _say(f"Placing {_CALL_COUNT} calls through node 1: half to a registered phone, half to a carrier.")
@@ -132,7 +103,7 @@ class _Demo:
         await asyncio.sleep(_TALK_S)
         signalling_gap_s = await self._fail_over()
         moved_at = time.monotonic()
-        await _wait_until(lambda: all(stream.last_packet_at > moved_at for stream in streams))
+        await wait_until(lambda: all(stream.last_packet_at > moved_at for stream in streams))
         await asyncio.sleep(_TALK_S)
         audio_gaps_s = [each.longest_gap_s for each in streams if each.last_packet_at > time.monotonic() - _TALK_S / 2]
         _say("Hanging up, and placing a new call.")
@@ -140,7 +111,7 @@ class _Demo:
         call_ids = [leg.call_id for leg in calls.values()]
         new_call = await self._callers[0].call(self._callees[0].user)
         is_answered = new_call is not None and await self._hang_up(self._callers[0], new_call)
-        await _wait_until(lambda: len(self._read_cdrs(call_ids)) >= len(call_ids))
+        await wait_until(lambda: len(self._read_cdrs(call_ids)) >= len(call_ids))
         relayed_gaps_s = audio_gaps_s if self._setup.rtpengine else None
         return DemoResults(
             call_ids, kept_calls, signalling_gap_s, relayed_gaps_s, is_answered, self._read_cdrs(call_ids)
@@ -153,39 +124,58 @@ class _Demo:
 
     async def _fail_over(self) -> float:
         """Kill the active node and move the address. Return the seconds until a phone got a response again."""
-        failed, survivor = self._active, self._standby
+        failed, survivor = self._installation.active, self._installation.standby
         _say(f"Killing node {failed.number}{' and its rtpengine' if self._setup.rtpengine else ''} with SIGKILL.")
         killed_at = time.monotonic()
         await asyncio.to_thread(failed.kill)
         response = asyncio.create_task(self._wait_for_response())
-        await _wait_until(lambda: any(not peer["next_hop"] for peer in survivor.read_cluster_status().get("peers", ())))
+        await wait_until(lambda: any(not peer["next_hop"] for peer in survivor.read_cluster_status().get("peers", ())))
         _say(f"Node {survivor.number} noticed it after {time.monotonic() - killed_at:.1f} s, and gets the address.")
-        failed.close()
-        await asyncio.to_thread(survivor.take_address)
-        self._active, self._standby = survivor, failed
+        await self._installation.move_address()
         return await response - killed_at
 
     async def _wait_for_response(self) -> float:
         """Ping the SIP address, and return the time of its first response."""
-        deadline = time.monotonic() + _STEP_TIMEOUT_S
-        while not await self._callers[0].ping(2 * _POLL_INTERVAL_S):
+        deadline = time.monotonic() + STEP_TIMEOUT_S
+        while not await self._callers[0].ping(2 * POLL_INTERVAL_S):
             if time.monotonic() >= deadline:
                 raise SipherdError("the standby does not respond, so all calls are lost")
         return time.monotonic()
 
     def _read_cdrs(self, call_ids: list[str]) -> list[dict[str, Any]]:
-        files = self._setup.directory.glob("*/cdr.jsonl")
-        cdrs = (json.loads(line) for file in files for line in file.read_text().split("\n")[:-1])
-        return [cdr for cdr in cdrs if cdr["call_id"] in call_ids]
+        return [cdr for cdr in self._installation.read_cdrs() if cdr["call_id"] in call_ids]
 
-    async def serve_softphones(self) -> None:
+    async def run_provider(self) -> None:
+        """Turn the pair into a provider with traffic, and fail over at each Enter. Only an error ends this."""
+        await self._restart_standby()
+        _say("Adding customers, a second carrier and rate decks.")
+        await self._provider.populate(self._installation.active)
+        activities = self._provider.keep_registered(), self._place_provider_calls(), self._fail_over_on_request()
+        await asyncio.gather(*activities)
+
+    async def _place_provider_calls(self) -> None:
+        rng = Random()
+        await asyncio.gather(place_one_of_each(self._provider, rng), place_random_calls(self._provider, rng))
+
+    async def _fail_over_on_request(self) -> None:
         while True:
-            _say(f"\nRestarting node {self._standby.number} as the standby.")
-            self._standby.start()
-            await self._wait_for_replication()
-            _say(f"  Softphone    sip:you@{self._setup.sip} (UDP, PCMU, any password); dial any number for an echo")
-            _say(f"  Status page  {self._active.status_page} (standby: {self._standby.status_page})")
-            _say(f"  Commands     {_name_program()} ctl -c {self._active.config_file} dlg_list")
-            _say(f"Press Enter to kill node {self._active.number}, or Ctrl-C to stop.")
+            await self._print_access()
             await _wait_for_enter()
             await self._fail_over()
+            await self._restart_standby()
+
+    async def _restart_standby(self) -> None:
+        _say(f"\nRestarting node {self._installation.standby.number} as the standby.")
+        await self._installation.restart_standby()
+
+    async def _print_access(self) -> None:
+        active, standby = self._installation.active, self._installation.standby
+        user, password = SOFTPHONE.aor.partition("@")[0], self._provider.passwords[SOFTPHONE.aor]
+        _say(f"  Console      {await asyncio.to_thread(active.create_login_link)} (logs you in once)")
+        _say(f"  Accounts     for {active.console_url} and the standby's {standby.console_url}")
+        for member in STAFF:
+            _say(f"  {'':<12} {member.name:<8} {self._setup.passwords[member.name]}  {member.description}")
+        _say(f"  Softphone    sip:{user}@{self._setup.sip} (UDP, PCMU), password {password}")
+        _say(f"  {'':<12} dial 2025550199, or any other phone number, for an echo")
+        _say(f"  Commands     {_name_program()} ctl -c {active.config_file} dlg_list")
+        _say(f"Press Enter to kill node {active.number}, or Ctrl-C to stop.")
