@@ -5,11 +5,13 @@ loadtests/nodes/api_effects.py does the same for the routes of the REST API.
 
 from __future__ import annotations
 
+import base64
 import json
 import socket
 import sqlite3
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -71,6 +73,7 @@ probe = 0
 probe = 0
 members.north = {{ uri = "sip:127.0.0.9:9", calls = 30, username = "n", password = "p", register_seconds = 600 }}
 """
+SUPPORT_ACCOUNT = 'accounts = [{ name = "desk", password = "pw", access = "support" }]\n'
 CONTENTS = ("location", "dialogs", "destinations", "tables")
 
 
@@ -79,7 +82,8 @@ def pair(tmp_path_factory):
     directory, port = tmp_path_factory.mktemp("pair"), find_free_port()
     (directory / "policy.py").write_text(POLICY)
     settings = [SETTINGS.format(directory=directory, number=number) for number in (1, 2)]
-    nodes = make_cluster_pair(directory, 1_000, [settings[0], settings[1] + build_control_section_toml(port)], CONTENTS)
+    settings[1] += build_control_section_toml(port) + SUPPORT_ACCOUNT
+    nodes = make_cluster_pair(directory, 1_000, settings, CONTENTS)
     with forked_starts(), ExitStack() as stack:
         for node in nodes:
             assert run(node, "db", "create").returncode == 0
@@ -104,6 +108,20 @@ def call(pair):
         yield SimpleNamespace(id=invite.get("Call-ID"), alice=alice, bob=bob)
         bob.register(0)
         pair.active.ctl("profile_end_dlgs", profile="caller")
+
+
+def test_support_account_on_the_standby_ends_a_call_but_cannot_change_the_peer(pair, call):
+    def send(method, *params):
+        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).encode()
+        authorization = {"Authorization": f"Basic {base64.b64encode(b'desk:pw').decode()}"}
+        with urlopen(Request(f"http://127.0.0.1:{pair.api.port}/mi", body, authorization), timeout=60) as response:
+            return json.load(response)
+
+    assert send("profile_end_dlgs", "caller")["error"]["code"] == 403
+    assert send("dr_gw_status", "north", 0)["error"]["code"] == 403
+    assert send("dlg_end_dlg", call.id)["result"] == "OK"
+    call.bob.expect(method="BYE")
+    wait_for(lambda: "operator=desk source=node:2 interface=cluster action=dlg_end_dlg result=OK" in pair.active.log)
 
 
 def north(node):

@@ -86,7 +86,7 @@ def assert_cross_origin_blocked(viewer: Viewer, port: int) -> None:
         f"document.body.innerHTML = `<form method=post action='{url}'><input name=gateway"
         " value=north><input name=to value=0></form>`; document.forms[0].submit()"
     )
-    viewer.wait_for_text("Changes are accepted only from this server's own status page.")
+    viewer.wait_for_text("Changes are accepted only from this server's own console.")
     viewer.open(page_url)
     assert viewer.evaluate("document.body.innerText.match(/Enable/)") is None
     viewer.wait_for_text("Active calls")

@@ -86,6 +86,7 @@ class HttpConnection(web.RequestHandler):
         """Close the connection at once, and drop what has not been sent."""
         if self._stream_transport is not None and not self._is_closed.is_set():
             self._stream_transport.abort()
+        self._request = self._stream_transport = None  # reference cycles would keep their buffers
 
     def data_received(self, data: bytes) -> None:
         """Limit the size of the headers, and add an empty Host if it is missing, as in many scripts and probes."""

@@ -94,7 +94,7 @@ class ConsoleEndpoint:
         return self._render_login(request, HTTPStatus.OK, message, next_path)
 
     async def _log_in(self, request: IncomingRequest) -> WebResponse:
-        fields = dict((await request.read_form(_MAX_LOGIN_BYTES))[0])
+        fields = dict(await request.read_fields(_MAX_LOGIN_BYTES))
         next_path = to_local_path(fields.get("next", ""))
         if not is_same_token(fields.get("csrf", ""), self._logins.prepare_login_form(request)[0]):
             message = "The form has expired, or your browser blocks cookies. Log in again."

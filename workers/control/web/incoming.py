@@ -75,7 +75,11 @@ class IncomingRequest:
             # aiohttp's `post()` writes files in threads, which a process that forks must not have.
             async with self._receiving(max_bytes):
                 return await self._read_parts(max_bytes)
-        return parse_fields((await self.read_body(max_bytes)).decode("utf-8", "replace")), {}
+        return await self.read_fields(max_bytes), {}
+
+    async def read_fields(self, max_bytes: int) -> tuple[tuple[str, str], ...]:
+        """Return a URL-encoded form. Raise `Rejection` as `read_body` does."""
+        return parse_fields((await self.read_body(max_bytes)).decode("utf-8", "replace"))
 
     def to_web_request(self, operator: Operator, body: bytes = b"") -> WebRequest:
         """Return the request for a fork, without its credentials."""
