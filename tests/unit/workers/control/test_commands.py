@@ -429,7 +429,7 @@ def test_fork_runs_niced_and_leaks_nothing(context, lines, monkeypatch):
     requests = (rpc_request("pid", 1), rpc_request("pid", 1) + b" " * 4_096, b"[%b]" % rpc_request("pid", 1))
     is_inline = [b":%d," % os.getpid() in handle_line(endpoint, line) for line in requests]
     assert is_inline == [True, False, False], "a long or batched request is handled in a fork"
-    monkeypatch.setattr("workers.control.child_processes.FORKED_PROCESS_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(type(endpoint.child_process_runner).run_in_child_process, "__defaults__", (0.0,))
     error = orjson.loads(handle_line(endpoint, rpc_request("hang", 1) + b" " * 80 + b"\t"))["error"]
     assert error["message"] == "Internal error: timed out"
     assert re.search("command failed asked=.*hang.* error=.*timed out", lines[-1])
