@@ -30,7 +30,7 @@ _MAX_LOGGED_NAME: Final = 64
 
 
 class Authenticator:
-    """Checks credentials against the current accounts. Each method raises `Rejection` if it admits nobody."""
+    """Checks credentials against the current accounts. A failed check raises `Rejection`."""
 
     def __init__(self, process_context: ChildProcessContext) -> None:
         self._context = process_context

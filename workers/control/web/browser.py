@@ -1,4 +1,4 @@
-"""What protects a browser that uses the console: cookie attributes, the origin check, and security headers."""
+"""Protects the browsers that use the console: cookie attributes, the origin check, and security headers."""
 
 from __future__ import annotations
 

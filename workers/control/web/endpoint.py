@@ -1,4 +1,4 @@
-"""What the management address and the metrics address have in common: listening, limits and the Host check."""
+"""The base of the management and metrics endpoints: listening, limits and the Host check."""
 
 from __future__ import annotations
 
