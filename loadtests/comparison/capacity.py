@@ -15,13 +15,18 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.cases import ALL_CASES, E164_PREFIX
-from loadtests.comparison.deployment import BenchmarkHelperServices, Deployment, SipherdDeployment
+from loadtests.comparison.deployment import (
+    HISTORY_BYTES_PER_PHONE,
+    BenchmarkHelperServices,
+    Deployment,
+    SipherdDeployment,
+)
 from loadtests.comparison.rounds import WARMUP_S, count_failures, raise_if_load_run_failed
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_NUMBER_PREFIX
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
-from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
+from workers.tables.log_files import MIN_LOG_BYTES, LogWriter
+from workers.tables.runtime_dir import EVENT_HISTORY_DIRECTORY
 
 # a trial lasts as long as this many rounds, to include deferred work
 _RATE_TRIAL_DURATION_FACTOR: Final = 4
@@ -100,7 +105,7 @@ def start_server_filled_to_capacity(phones: int, directory: Path, cleanup: ExitS
     case = replace(ALL_CASES["provider-carrier"], server_setup_variant="lcr", phone_count=phones)
     deployment = SipherdDeployment(case, BenchmarkHelperServices(case, directory, cleanup), directory / str(phones))
     deployment.title = f"{phones:,} phones"
-    _write_full_call_history_file(deployment.directory / "var" / EVENT_HISTORY_FILE, phones)
+    _write_full_call_history_file(deployment.directory / "var" / EVENT_HISTORY_DIRECTORY, phones)
     deployment.start(cleanup)
     raise_if_load_run_failed(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
     return deployment
@@ -113,15 +118,15 @@ def _write_full_call_history_file(path: Path, phones: int) -> None:
     to fill it.
     """
     path.parent.mkdir()
-    history = CallAndRegistrationHistory.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
-    ring, now_ms = history.ring_buffer, time.time_ns() // 1_000_000
-    first_position = 0
+    history = CallAndRegistrationHistory(
+        LogWriter(path, max(MIN_LOG_BYTES, HISTORY_BYTES_PER_PHONE * phones), print).log
+    )
+    now_ms = time.time_ns() // 1_000_000
     for number in count():
         caller = f"{SUBSCRIBER_NUMBER_PREFIX}{number % phones}@{DOMAIN}".encode()
         callee = f"{E164_PREFIX}{number % phones}@{DOMAIN}".encode()
         parties = (caller, callee, b"127.0.0.1:5060", b"earlier-%d" % number)
         history.add(HistoryEvent(EventKind.CALL, now_ms, *parties, gateways=b"gw1", code=200))
-        first_position = first_position or ring.oldest_position()
-        if not ring.has_event(first_position):
+        if history.is_full:
             break
     history.close()

@@ -40,7 +40,8 @@ from loadtests.nodes.tutorial import has_service_package, tutorial_policy
 from loadtests.phones.load_generator import TlsLoadGenerator, run_load_generator
 from loadtests.phones.tcp_tls_phones import run_tcp_tls_benchmark
 from workers.storage.setup import create_tables
-from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
+
+HISTORY_BYTES_PER_PHONE = 640
 
 _DEBIAN_KAMAILIO_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
 DIALOG_CAPACITY: Final = 100_000  # ended calls stay in the table for some seconds

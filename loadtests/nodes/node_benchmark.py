@@ -46,6 +46,7 @@ from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import reserve_disk_space
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
+from workers.tracer.process import Tracer
 from workers.udp import event_loop, process
 
 # a small table, because a real server scans it once for thousands of calls
@@ -63,6 +64,7 @@ class BenchmarkedCallType(NamedTuple):
     dialled_prefix: str
     server_config_name: str = "provider"  # or "service", "trunk", or a source of lookup.py: "sql" or "http"
     policy_statement: str = ""  # added to the basic provider policy
+    is_busy: bool = False  # the callee rejects the call, and the tracer's work is counted too
 
     @property
     def has_users(self) -> bool:
@@ -77,6 +79,7 @@ CALL_SCENARIOS_BY_BENCHMARK_NAME: Final = {
     "media": BenchmarkedCallType("+4989123", policy_statement="request.anchor_media()"),
     "service-phone": BenchmarkedCallType(SUBSCRIBER_NUMBER_PREFIX, "service"),
     "service-carrier": BenchmarkedCallType("089123", "service"),
+    "service-busy": BenchmarkedCallType("089123", "service", is_busy=True),
     "trunk": BenchmarkedCallType("089123", "trunk"),
     "sql": BenchmarkedCallType("089123", "sql"),
     "http": BenchmarkedCallType("089123", "http"),
@@ -135,6 +138,7 @@ class NodeBenchmark(WorkerBenchmark):
         )
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
+        self.tracer = Tracer(timekeeper) if self.kind.is_busy else None
         self.udp.loop.sockets_being_read = self.udp.loop.sockets
         return self.udp.loop
 
@@ -234,6 +238,30 @@ class NodeBenchmark(WorkerBenchmark):
             line = credentials(parse(challenge.encode()), "INVITE", uri, user, PASSWORD)
             retries += [ack.replace("z9hG4bKA", "z9hG4bKI"), self._build_invite(call, 2, line + "\r\n")]
         return self.exchange_datagrams(retries, self.phone_socket)[1]
+
+    def run_call_batch(self, batch_number: int) -> list[str]:
+        """Run a batch of calls until all their state has expired, and return the last response to each."""
+        if self.tracer is None:
+            return super().run_call_batch(batch_number)
+        busy = [
+            worker_benchmark.build_response(x, "486 Busy Here", ";tag=uas") for x in self.send_invites(batch_number)
+        ]
+        responses, acks = self.exchange_datagrams(busy, self.callee_socket)[0], []
+        for response in responses:
+            call = re.findall("c17f3-([^@]+)", response)[0]
+            (uri, user), to = self._request_uri_and_caller(call), worker_benchmark.header_value(response, "To")
+            acks.append(self.build_request("ACK", uri, call, to, cseq=2, user=user).replace("z9hG4bKA", "z9hG4bKI"))
+        self.exchange_datagrams(acks, self.phone_socket)
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
+        self.tracer.run_iteration(self.now, self.udp.worker_context.wall_ms)
+        self.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.TOGGLE_COLLECT_REQUEST)
+        self.expire_calls()
+        return responses
+
+    @property
+    def last_status(self) -> int:
+        """The status of the last response that a caller should get."""
+        return 486 if self.kind.is_busy else 200
 
     def _request_uri_and_caller(self, call: str) -> tuple[str, str]:
         """Return the Request-URI and the caller's user name for a call.

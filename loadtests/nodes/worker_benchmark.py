@@ -298,6 +298,11 @@ class WorkerBenchmark:
         self.expire_calls()
         return bye_responses
 
+    @property
+    def last_status(self) -> int:
+        """The status of the last response that a caller should get."""
+        return 200
+
     def expire_calls(self) -> None:
         """Advance time until the state of all ended calls has expired."""
         for _ in range(3):  # 64*T1, plus the timers started at that point
@@ -385,7 +390,7 @@ def run_batches(benchmark: WorkerBenchmark, operation: str, batch_count: int, wa
             completed = benchmark.send_register_batch(
                 batch_number + 2, call_id_prefix=f"{batch_number}" if operation == "restarted" else "r"
             )
-        success_count = sum(text.startswith("SIP/2.0 200") for text in completed)
+        success_count = sum(text.startswith(f"SIP/2.0 {benchmark.last_status}") for text in completed)
         if success_count != benchmark.batch_size:
             raise SystemExit(f"{operation}: {success_count} of {benchmark.batch_size} ended correctly")
     benchmark.valgrind_counter.send_request_to_valgrind(ValgrindInstructionCounter.DUMP_STATS_REQUEST)

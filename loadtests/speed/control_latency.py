@@ -23,9 +23,9 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.load_generator import run_load_generator
 from loadtests.results.command import LoadTestJsonReport, build_option_parser, run_load_test_and_print_report
-from proxy.shm.event_ring import hash_search_term_to_bucket
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from workers.tables.log_files import LogWriter
+from workers.tables.runtime_dir import EVENT_HISTORY_DIRECTORY
 
 _MAX_HEALTH_CHECK_LATENCY_MS: Final = 100.0
 _MAX_HISTORY_QUERY_LATENCY_MS: Final = 50.0
@@ -48,13 +48,13 @@ def _create_prefilled_event_history(path: Path, phones: int) -> None:
     """Create an event history file at `path` and fill it with made-up calls between `phones` users,
     so that history queries have a realistic amount of data to search.
     """
-    history = CallAndRegistrationHistory.create(str(path), _EVENT_HISTORY_FILE_BYTES)
+    history = CallAndRegistrationHistory(LogWriter(path, _EVENT_HISTORY_FILE_BYTES, print).log)
     now = time.time_ns() // 1_000_000 - _EVENTS_TO_PREFILL_HISTORY
     for number in range(_EVENTS_TO_PREFILL_HISTORY):
         caller, callee = (b"u%d@example.com" % (item % phones) for item in (number, number * 7))
         names = (caller, callee, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(EventKind.CALL, now + number, *names, code=200, duration_ms=60_000, node=1)
-        history.ring_buffer.append(event.encode(), *map(hash_search_term_to_bucket, event.search_keys))
+        history.append(event)
     history.close()
 
 
@@ -65,7 +65,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
     settings += f'[control]\nhttp = "127.0.0.1:{control_port}"\n'
     settings += f"history_bytes = {_EVENT_HISTORY_FILE_BYTES}\n"
     server = Sipherd(directory, capacity=args.phones, settings=settings)
-    _create_prefilled_event_history(server.runtime_dir / EVENT_HISTORY_FILE, args.phones)
+    _create_prefilled_event_history(server.runtime_dir / EVENT_HISTORY_DIRECTORY, args.phones)
     with server:
         run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         deadline = time.monotonic() + args.seconds

@@ -32,6 +32,7 @@ from proxy.sip.header_ids import CONTACT, PROXY_AUTHENTICATE, WWW_AUTHENTICATE
 from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri, uri_has_host
+from proxy.tracing.failed_calls import FailedCallRecorder
 from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.states import TransactionState
 
@@ -172,6 +173,26 @@ class Branch(TransactionUser):
                 fork.on_branch_response(self, response, now)
         except BadMessage as error:
             fork.on_unusable_response(self, response, error, now)
+
+    def on_invite_rejected(self, client: Transaction, response: Message) -> None:
+        """Note the branch's failure response for the ladder diagram."""
+        self.note_message(client, response.data, False)
+
+    def note_message(self, client: Transaction, data: bytes, is_sent: bool) -> None:
+        """Note an initial INVITE and its CANCEL or failure response, in case the call fails."""
+        fork = self.fork
+        if fork is None or fork.forwarding is None or fork.forwarding.message.to_tag:
+            return
+        recorder = fork.worker.features.get(FailedCallRecorder)
+        if recorder is None:
+            return
+        call_id, remote = fork.forwarding.message.call_id, client.address.hostport
+        message = fork.worker.wall_ms, client.listener, remote, is_sent, data
+        if fork.final_status:
+            recorder.note_late(call_id, message)
+        else:
+            recorder.note(call_id, (self.sent_at_ms, client.listener, remote, True, client.datagram))
+            recorder.note(call_id, message)
 
     def on_resolved(self, dns_result: NextHopResult) -> None:
         """Pass the result of the DNS lookup for this branch's target to the fork."""

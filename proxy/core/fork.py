@@ -927,6 +927,8 @@ class Fork(ResponseContext):
                 key, "CANCEL", datagram, address, listener, NULL_TRANSACTION_USER, now, invite_transaction.call_id_hash
             )
             layer.timers.start(now, layer.transaction_timeout_s, timer_owner, CANCEL_TIMEOUT_TIMER_ID)
+            if isinstance(timer_owner, Branch):
+                timer_owner.note_message(invite_transaction, datagram, True)
 
 
 @cython.cfunc  # type: ignore[untyped-decorator]

@@ -13,6 +13,7 @@ import cython
 
 from proxy.constants import LISTENER_ID_FOR_IPC_MESSAGES
 from proxy.core.context import WorkerContext
+from proxy.core.failed_call_messages import note_cancel
 from proxy.core.hooks import PolicyHandler, get_topology_hiding_hooks
 from proxy.core.next_hop.reconnecting_phones import follow_responder
 from proxy.core.overload import reject_if_overloaded
@@ -322,6 +323,7 @@ class ProxyCore:
             return
         request.reply(200)
         if isinstance(invite, ProxyRequest):
+            note_cancel(invite, request)
             invite.cancel(reason_header_lines(request.message), worker.now)
 
 

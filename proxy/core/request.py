@@ -24,6 +24,7 @@ from proxy.core.context import WorkerContext
 from proxy.core.default_checks import DefaultChecks
 from proxy.core.default_target import find_default_target
 from proxy.core.failed_attempts import stage_failed_attempts
+from proxy.core.failed_call_messages import keep_failed_call
 from proxy.core.fork import Fork
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver, InviteCrashRecovery, get_topology_hiding_hooks
@@ -665,7 +666,10 @@ class ServerRequest(PolicyRunner):
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
         self._end_policy_wait()
+        had_response = fork.final_status != 0
         fork.forward_best_response(self.worker.now)
+        if fork.is_invite and not self.in_dialog and not had_response:
+            keep_failed_call(self, fork, fork.server_transaction.datagram)
 
     def _continue_failed_call(self) -> bool:
         """Return True if the server itself has continued a failed call whose handler has ended."""
@@ -799,6 +803,8 @@ class ServerRequest(PolicyRunner):
                 self._log_forbidden(reason)
             if status >= 300 and not self.in_dialog:
                 self._record_rejection_reason(status, reason)
+                if self.forwarding.is_invite and (self.rejected_by or status not in CHALLENGE_STATUSES):
+                    keep_failed_call(self, self.fork, datagram)
         if self.server_transaction is not None:
             self.server_transaction.send_response(status, datagram, worker.now)
             return
@@ -821,7 +827,7 @@ class ServerRequest(PolicyRunner):
         if dialog is None:
             history.add_rejection_event(self, cdr_fields, status)
         else:
-            dialog.staged_optional_fields = cdr_fields
+            dialog.staged_optional_fields = cdr_fields | history.build_party_fields(self)
             if fork is not None and not self.in_dialog:
                 stage_failed_attempts(dialog, self.forwarding, fork.branches, status)
 

@@ -280,10 +280,6 @@ class DialogView:
         """A copy of the state of a parked or retrieving call, or None."""
         return ParkingState.decode(self.parking_state) if self.parking_state else None
 
-    def mentions(self, text: bytes) -> bool:
-        """Return False if no field contains this text."""
-        return text in self.key or text in self.encoded_record
-
     def has_flag(self, flags: int) -> bool:
         """Return True if the call has any of these `FLAG_…` bits."""
         return get_u32(self.encoded_record, FLAGS_OFFSET) & flags != 0

@@ -28,7 +28,7 @@ def split_text_fields(encoded_event: bytes, offset: int, field_sizes: Iterable[i
 class EventRingFile:
     """Base class for a file that stores recent events in a ring buffer.
 
-    Subclasses hold the history of calls and registrations, and the queue of webhook events. One
+    Subclasses hold the traced messages and the queue of webhook events. One
     process writes the file, and others may read it.
     """
 
@@ -37,7 +37,7 @@ class EventRingFile:
 
     @classmethod
     def create(cls, path: str | None, size: int) -> Self:
-        """Create an empty file for a ring buffer of events, such as the call history.
+        """Create an empty file for a ring buffer of events.
 
         The file has `size` bytes, but at least `MIN_FILE_BYTES`.
         """

@@ -1,8 +1,8 @@
-"""The history of registrations and calls, stored as events (history_codec.py) in an `EventRing`."""
+"""The history of registrations and calls, stored as events (history_codec.py) in an `EventLog`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from itertools import islice
 from struct import Struct
@@ -11,32 +11,39 @@ from typing import Final, NamedTuple, Self
 from proxy.errors import ShmError
 from proxy.limits.causes import remedy_for
 from proxy.shm import history_codec
-from proxy.shm.event_file import EventRingFile, split_text_fields
-from proxy.shm.event_ring import EVENT_HEADER_BYTES, hash_search_term_to_bucket, normalize_search_term, strip_port
+from proxy.shm.event_file import MIN_FILE_BYTES, split_text_fields
+from proxy.shm.event_log import EventLog, LogSegment
+from proxy.shm.event_ring import normalize_search_term, strip_port
 from proxy.shm.history_codec import (
-    CATEGORY_LIST_HEADS_OFFSET,
     CAUSE_MARKER,
     EVENT_KIND_CALL,
     GATEWAY_CALLS_CATEGORY,
-    PREVIOUS_EVENT_IN_CATEGORY_OFFSET,
+    MIN_INDEXED_DIGITS,
     SUMMARY_MARKER,
     add_answered_call_to_history,
-    append_and_index_history_event,
     append_cause,
+    decode_accounts,
+    encode_accounts,
     encode_event,
     encode_summary,
+    find_end_of_accounts,
     find_similar_recent_events,
     is_answered_call,
+    list_index_keys,
+    make_category_key,
+    make_name_key,
+    read_event_user,
 )
 
 _EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
 _EVENT_TIME_AND_REPEAT_SPAN_STRUCT: Final = Struct("<8xQ8xI")
-_OCCURRENCE_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
-_REPEAT_DURATION_OFFSET: Final = EVENT_HEADER_BYTES + 24
+_OCCURRENCE_COUNT_OFFSET: Final = 20
+_REPEAT_DURATION_OFFSET: Final = 24
 MAX_BYTES_PER_TEXT_FIELD: Final = history_codec.MAX_TEXT_BYTES
-MAX_PHONE_NUMBER_DIGITS: Final = 15
-_ASCII_DIGITS: Final = b"0123456789"
-SCAN_CHUNK_BYTES: Final = 8 << 20  # bytes of the file searched at a time
+# A search examines at most this many events beyond those that it returns, because a busy number may share its key.
+_MAX_SKIPPED_EVENTS: Final = 5_000
+_MAX_EVENTS_PER_SUFFIX: Final = 1_000
+_MAX_SCANNED_BYTES: Final = 64 << 20  # the newest part of the history, in which a few last digits are searched for
 # recent events of a user that are checked for duplicates
 MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = 16
 _REPEAT_MERGE_WINDOW_MS: Final = 4 * 3_600_000  # repeats within this time are merged into one event
@@ -54,7 +61,7 @@ class EventKind(IntEnum):
     REGISTERED = history_codec.EVENT_KIND_REGISTERED
     MOVED = 3
     UNREGISTERED = 4
-    EXPIRED = 5
+    EXPIRED = history_codec.EVENT_KIND_EXPIRED
     REFUSED = 6  # a registration was rejected
     BANNED = 7  # a source address exceeded the flood limit
     GATEWAY_DOWN = 8
@@ -65,6 +72,7 @@ class EventKind(IntEnum):
     UNREADABLE = 13  # a failed handshake or a malformed request; `user` is the source address
     EMERGENCY_CALL = 14  # it has begun; this is only for the webhook and the policy, and `account` is the user's number
     SPENDING_ALERT = 15  # only for the webhook and the policy; `phrase` is the reason
+    ERASURE = 16  # only for the timekeeper: `user` is an account whose events up to `at_ms` are erased
 
 
 class EventCategory(IntEnum):
@@ -128,6 +136,9 @@ class HistoryEvent(NamedTuple):
         """Serialize the event for storage and replication."""
         numbers = self.code, self.duration_ms, self.occurrences, self.repeat_span_s, self.node
         event = encode_event(self.kind, self.at_ms, self[2:10] + self[15:18], *numbers)
+        accounts = [self.caller_account, self.billed_to, self.cost, self.callee_account, self.other_accounts]
+        accounts += [self.forwards, b"1" if self.is_withheld else b""]
+        event += encode_accounts(self.user, self.callee_aor, accounts)
         return append_cause(event, self.cause) + encode_summary(self[19:23])
 
     @classmethod
@@ -138,11 +149,12 @@ class HistoryEvent(NamedTuple):
         kind, account, code, node, transferor, details, at_ms, *numbers = _EVENT_STRUCT.unpack_from(body)
         sizes = [*numbers[3:], account, transferor, details]
         *texts, account, transferor, details = split_text_fields(body, _EVENT_STRUCT.size, sizes)
-        rest = body[_EVENT_STRUCT.size + sum(sizes) :]
+        caller, payer, cost, callee, others, forwards, withheld = decode_accounts(body)
+        rest = body[find_end_of_accounts(body) :]
         cause = rest.partition(CAUSE_MARKER)[2].partition(b"\0")[0]
         summary = (rest.partition(SUMMARY_MARKER)[2].partition(b"\0")[0] + b"\n\n\n").split(b"\n")[:4]
         fields = [kind, at_ms, *texts, code, *numbers[:3], node, account, transferor, details, cause, *summary]
-        return cls._make([*fields, *[b""] * 6, False])
+        return cls._make([*fields, caller, callee, others, payer, cost, forwards, bool(withheld)])
 
     @property
     def accounts(self) -> set[bytes]:
@@ -150,6 +162,30 @@ class HistoryEvent(NamedTuple):
         if EventKind.REGISTERED <= self.kind <= EventKind.EXPIRED:
             return {self.user}
         return {self.caller_account, self.callee_account, *self.other_accounts.split(b"\n")} - {b""}
+
+    def belongs_to(self, account: bytes) -> bool:
+        """Return True if one of the event's accounts is user@domain, or is in the tenant @domain."""
+        return any(_is_user_of(user, account) for user in self.accounts)
+
+    def without_account(self, account: bytes) -> HistoryEvent | None:
+        """Return what the other users of a call keep when user@domain or @domain is erased. None means nothing."""
+        if all(_is_user_of(user, account) for user in self.accounts):
+            return None
+        others = [user for user in self.other_accounts.splitlines() if not _is_user_of(user, account)]
+        event = self._replace(other_accounts=b"\n".join(others), media=b"", hangup_reason=b"", details=b"")
+        if _is_user_of(self.caller_account or self.user, account):
+            event = event._replace(user=b"", account=b"", caller_account=b"", source=b"", call_id=b"")
+        if _is_user_of(self.callee_account or self.callee_aor, account):
+            event = event._replace(callee_aor=b"", callee_account=b"")
+        if (event.callee_aor, event.other_accounts) != (self.callee_aor, self.other_accounts):
+            # A forward's target and a phone's address identify a person too.
+            event = event._replace(forwards=b"", number=b"", failed_attempts=b"")
+            event = event._replace(rejected_by=b"" if b":" in self.rejected_by else self.rejected_by)
+        if account in event.forwards:  # the caller had forwarded the call as well
+            event = event._replace(forwards=b"", number=b"")
+        if _is_user_of(self.billed_to, account):
+            event = event._replace(billed_to=b"", cost=b"")
+        return event._replace(transferred_by=b"") if _is_user_of(self.transferred_by, account) else event
 
     @property
     def duration_s(self) -> int:
@@ -195,7 +231,7 @@ class HistoryEvent(NamedTuple):
     def matches_search(self, text: bytes) -> bool:
         """Return True if the event matches a search for this user, number, address or Call-ID."""
         users = (self.user, self.callee_aor, self.account, self.transferred_by)
-        if text in (*users, self.source, self.call_id):
+        if text in (*users, self.source, self.call_id) or text in self.accounts:
             return True
         return b"@" not in text and normalize_search_term(text) in (
             *self.search_keys,
@@ -223,6 +259,7 @@ class HistoryEvent(NamedTuple):
             and (self.details, self.cause) == (earlier.details, earlier.cause)
             and (self.gateways, self.failed_attempts) == (earlier.gateways, earlier.failed_attempts)
             and self.hangup_reason == earlier.hangup_reason
+            and self[23:] == earlier[23:]  # the accounts and the forwards
             and 0 <= self.at_ms - earlier.at_ms < _REPEAT_MERGE_WINDOW_MS
         )
 
@@ -237,6 +274,10 @@ class HistoryEvent(NamedTuple):
         return self.call_id not in (b"", earlier_event.call_id) and gap_ms >= (
             0 if earlier_event.occurrences < _MIN_REPEATS_FOR_CALL_FLOOD else _MAX_MS_BETWEEN_CALLS_IN_FLOOD
         )
+
+
+def _is_user_of(user: bytes, account: bytes) -> bool:
+    return user.endswith(account) if account.startswith(b"@") else user == account
 
 
 def unreadable_input_event(at_ms: int, source: bytes, cause: bytes, reason: str) -> HistoryEvent:
@@ -254,8 +295,33 @@ def _last_occurrence_ms(body: bytes) -> int:
     return int(at_ms + until_s * 1_000)
 
 
-class CallAndRegistrationHistory(EventRingFile):
-    """The file of registration and call events, searchable by participant."""
+def _decode_events(entries: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, HistoryEvent]]:
+    """Yield the position and the event of each entry of the log, except those that are erased or damaged."""
+    for position, body in entries:
+        try:
+            event = HistoryEvent.decode(body)
+        except ShmError:
+            continue
+        if event.kind:
+            yield position, event
+
+
+class CallAndRegistrationHistory:
+    """The registration and call events, searchable by participant and by account."""
+
+    def __init__(self, log: EventLog) -> None:
+        self.log = log
+
+    @classmethod
+    def create(cls, path: str | None, size: int) -> Self:
+        """Create a history of one segment, which does not grow. It is in anonymous memory if `path` is None."""
+        return cls(EventLog([LogSegment.create(path, max(size, MIN_FILE_BYTES), 1)]))
+
+    def close(self) -> None:
+        """Unmap the history."""
+        self.log.close()
+
+    # -- writing ----------------------------------------------------------------------------------
 
     def add(self, event: HistoryEvent) -> bool:
         """Store an event in the history and return True if a new entry was written.
@@ -265,43 +331,107 @@ class CallAndRegistrationHistory(EventRingFile):
         """
         body = event.encode()
         if is_answered_call(body):
-            return add_answered_call_to_history(self.ring_buffer, body)
+            return add_answered_call_to_history(self.log, body)
         if len(body) >= _EVENT_STRUCT.size + MAX_BYTES_PER_TEXT_FIELD:  # a text field may have been truncated
             event = HistoryEvent.decode(body)
-        match = self.find_event_to_merge_with(event)
+        match = self.find_event_to_merge_with(event, body)
         if match is None:
-            append_and_index_history_event(self.ring_buffer, body, event.category)
-            return True
+            return self.log.append(body, list_index_keys(body, event.category))
         position, earlier = match
         if event.is_duplicate_of(earlier):
             return False
-        offset, arena = self.ring_buffer.file_offset(position), self.ring_buffer.arena
         until_s = (max(event.last_occurrence_ms, earlier.last_occurrence_ms) - earlier.at_ms) // 1_000
         occurrences = earlier.occurrences + event.occurrences
-        if event.should_overwrite_earlier_call_attempt(earlier):
-            event = event._replace(at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences)
-            append_and_index_history_event(self.ring_buffer, event.encode(), event.category)
-            if self.ring_buffer.has_event(position):  # unless the new event has overwritten it
-                arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, 0)
+        if event.should_overwrite_earlier_call_attempt(earlier) and self.append(
+            event._replace(at_ms=earlier.at_ms, repeat_span_s=until_s, occurrences=occurrences)
+        ):
+            self.log.put_u32(position, _OCCURRENCE_COUNT_OFFSET, 0)
             return True
-        arena.put_u32(offset + _REPEAT_DURATION_OFFSET, until_s)
-        arena.put_u32(offset + _OCCURRENCE_COUNT_OFFSET, occurrences)
+        self.log.put_u32(position, _REPEAT_DURATION_OFFSET, until_s)
+        self.log.put_u32(position, _OCCURRENCE_COUNT_OFFSET, occurrences)
         return False
 
-    def newest_events_in_category(self, category: EventCategory, text: bytes = b"") -> Iterator[HistoryEvent]:
-        """Yield the events of a category that contain `text` in any field, newest first."""
-        arena = self.ring_buffer.arena
-        position = arena.u64(CATEGORY_LIST_HEADS_OFFSET + 8 * category)
-        while self.ring_buffer.has_event(position):
-            distance = arena.u32(self.ring_buffer.file_offset(position) + PREVIOUS_EVENT_IN_CATEGORY_OFFSET)
-            body = self.ring_buffer.read_event_body(position)
-            if not body:
+    def append(self, event: HistoryEvent) -> bool:
+        """Store an event without merging it. Return False if there is no room."""
+        body = event.encode()
+        return self.log.append(body, list_index_keys(body, event.category))
+
+    def find_event_to_merge_with(self, event: HistoryEvent, body: bytes = b"") -> tuple[int, HistoryEvent] | None:
+        """Find a recent stored event with which `event` can be merged. `body` is its encoding, if that is at hand.
+
+        That is either the same event, reported twice, or an earlier event that `event` repeats.
+        Return the stored event's position and the event itself, or None if there is none.
+        """
+        similar = find_similar_recent_events(self.log, body or event.encode(), MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1)
+        for position, earlier in _decode_events(similar):
+            if event.is_duplicate_of(earlier) or (earlier.occurrences and event.is_repeat_of(earlier)):
+                return position, earlier
+        return None
+
+    def delete_older_than(self, before_ms: int, max_events: int) -> None:
+        """Delete up to `max_events` events that last occurred before `before_ms`."""
+        self.log.erase_oldest(lambda body: _last_occurrence_ms(body) < before_ms, max_events)
+
+    def erase(self, account: bytes, before_ms: int) -> Iterator[HistoryEvent]:
+        """Overwrite the events of user@domain or @domain that began up to `before_ms`, and yield each as it was.
+
+        For a user, this includes the events that merely name it, such as a call with a wrong password.
+        """
+        keys = [account] if account.startswith(b"@") else [account, make_name_key(account)]
+        for key in keys:
+            for position, event in _decode_events(self.log.find(key, account)):
+                names = (event.user, event.callee_aor, event.transferred_by)
+                if event.at_ms <= before_ms and (event.belongs_to(account) or account in names):
+                    yield event  # first, so that a crash cannot leave messages whose Call-ID is lost
+                    self._overwrite(position, event.without_account(account), account)
+
+    def _overwrite(self, position: int, event: HistoryEvent | None, account: bytes) -> None:
+        if event is None:
+            self.log.replace(position, b"", [])
+            return
+        # A sender can name the account in From or To of another user's call.
+        user, callee = (b"" if name == account else name for name in (event.user, event.callee_aor))
+        body = event._replace(user=user, callee_aor=callee).encode()
+        self.log.replace(position, body, list_index_keys(body, event.category))
+
+    # -- reading ----------------------------------------------------------------------------------
+
+    def events_of_account(self, account: bytes, since_ms: int, before: int) -> Iterator[tuple[int, HistoryEvent]]:
+        """Yield the position and event of what user@domain or @domain has had since a Unix time, newest first.
+
+        With `before`, start after the event at that position.
+        """
+        skipped = 0
+        for position, event in _decode_events(self.log.find(account, b"", before)):
+            if event.occurrences and event.last_occurrence_ms >= since_ms and event.belongs_to(account):
+                skipped = 0
+                last = event._replace(at_ms=event.last_occurrence_ms, occurrences=1, repeat_span_s=0)
+                yield position, event if event.at_ms >= since_ms else last
+            elif (skipped := skipped + 1) > _MAX_SKIPPED_EVENTS:
                 return
-            if text in body and (event := HistoryEvent.decode(body)).occurrences:
-                yield event
-            if not distance:
-                return
-            position -= 8 * distance
+
+    def events_of_call(self, call_id: bytes) -> Iterator[HistoryEvent]:
+        """Yield the events with a Call-ID, newest first, also those that a repeat has replaced."""
+        call_id = call_id[:MAX_BYTES_PER_TEXT_FIELD]
+        events = self._find_events(make_name_key(call_id), call_id) if call_id else ()
+        return (each._replace(occurrences=each.occurrences or 1) for each in events if each.call_id == call_id)
+
+    def newest_events_in_category(self, category: EventCategory, gateway: bytes = b"") -> Iterator[HistoryEvent]:
+        """Yield the events of a category, or those among them for which a gateway was tried, newest first."""
+        events = self._find_events(make_category_key(category, gateway), gateway)
+        return (event for event in events if event.occurrences and event.category == category)
+
+    def registration_events(
+        self, category: EventCategory, is_wanted: Callable[[bytes], bool], max_examined: int
+    ) -> Iterator[HistoryEvent]:
+        """Yield those of a category's newest events that are no calls, and whose `user` is wanted."""
+        entries = islice(self.log.find(make_category_key(category, b"")), max_examined)
+        wanted = (
+            (position, body)
+            for position, body in entries
+            if len(body) >= _EVENT_STRUCT.size and body[0] != EVENT_KIND_CALL and is_wanted(read_event_user(body))
+        )
+        return (event for _, event in _decode_events(wanted) if event.occurrences)
 
     def calls_to_gateway(self, name: bytes, max_events: int) -> Iterator[HistoryEvent]:
         """Yield the newest calls for which a gateway was tried: up to `max_events` failures, and as many others."""
@@ -310,87 +440,64 @@ class CallAndRegistrationHistory(EventRingFile):
             calls = (each for each in events if each.kind == EventKind.CALL and name in each.gateways.split())
             yield from islice(calls, max_events)
 
-    def find_event_to_merge_with(self, event: HistoryEvent) -> tuple[int, HistoryEvent] | None:
-        """Find a recent stored event with which `event` can be merged.
-
-        That is either the same event, reported twice, or an earlier event that `event` repeats.
-        Return the stored event's position and the event itself, or None if there is none.
-        """
-        for position, body in find_similar_recent_events(
-            self.ring_buffer, event.encode(), MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
-        ):
-            earlier = HistoryEvent.decode(body)
-            if event.is_duplicate_of(earlier) or (earlier.occurrences and event.is_repeat_of(earlier)):
-                return position, earlier
-        return None
-
-    def copy_events_from(self, old_history: Self) -> None:
-        """Copy all events from the history file that this one replaces."""
-        for event in old_history.events():
-            self.add(event)
-
-    def delete_older_than(self, before_ms: int, max_events: int) -> None:
-        """Delete up to `max_events` events that last occurred before `before_ms`."""
-        self.delete_oldest_events(lambda body: _last_occurrence_ms(body) < before_ms, max_events)
-
     def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
-        events: list[HistoryEvent] = []
         text = text[:MAX_BYTES_PER_TEXT_FIELD]
-        for bucket in dict.fromkeys(map(hash_search_term_to_bucket, (normalize_search_term(text), strip_port(text)))):
-            events += islice(self._matching_events(bucket, text), max_events)
+        keys = {make_name_key(text), text if b"@" in text else strip_port(text)}
+        events = {each: None for key in sorted(keys) for each in islice(self._match(key, text), max_events)}
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
-        """Yield the events of user@domain, newest first."""
-        return self._matching_events(hash_search_term_to_bucket(normalize_search_term(aor)), aor)
+        """Yield the events that name user@domain, newest first."""
+        return self._match(make_name_key(aor), aor)
 
-    def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
-        has_domain = b"@" in text  # if so, it appears verbatim in the event
-        for _, body in self.events_in_index_bucket(bucket):
-            if has_domain and text not in body:
-                continue
-            event = HistoryEvent.decode(body)
+    def _match(self, key: bytes, text: bytes) -> Iterator[HistoryEvent]:
+        skipped = 0
+        # These appear verbatim in a matching event.
+        needle = text if b"@" in text or text.isdigit() else b""
+        for event in self._find_events(key, needle):
             if event.occurrences and event.matches_search(text):
                 yield event
             elif event.call_id == text:  # a replaced event is found only by its own Call-ID
                 yield event._replace(occurrences=1)
+            elif (skipped := skipped + 1) > _MAX_SKIPPED_EVENTS:
+                return
+
+    def _find_events(self, key: bytes, text: bytes) -> Iterator[HistoryEvent]:
+        return (event for _, event in _decode_events(self.log.find(key, text)))
 
     def events(self) -> Iterator[HistoryEvent]:
         """Yield all events, oldest first."""
-        position = self.ring_buffer.oldest_position()
-        while position and (body := self.ring_buffer.read_event_body(position)):
-            if (event := HistoryEvent.decode(body)).occurrences:
-                yield event
-            position = self.ring_buffer.position_of_next_event(position)
+        return (event for _, event in _decode_events(self.log.scan()) if event.occurrences)
 
     def phone_numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
         """Yield user@domain for each phone number in the history that ends with `suffix`.
 
-        For speed, the digits are searched for in the raw file, without decoding events. There, the
-        unrelated bytes before a number may also look like digits. Each candidate is therefore
-        verified by a normal lookup.
+        A suffix that is too short for the index is searched for only in the newest events.
         """
-        ring, needle = self.ring_buffer, suffix + b"@"
-        digit_runs = set()
-        for offset in range(0, ring.capacity_bytes, SCAN_CHUNK_BYTES):
-            data = ring.arena.copy(
-                ring.file_offset(offset), min(SCAN_CHUNK_BYTES + MAX_BYTES_PER_TEXT_FIELD, ring.capacity_bytes - offset)
-            )
-            position = data.find(needle)
-            while position >= 0:
-                digit_runs.add(data[max(0, position - MAX_PHONE_NUMBER_DIGITS) : position + len(suffix)])
-                position = data.find(needle, position + 1)
-        digits = {digit_run[len(digit_run.rstrip(_ASCII_DIGITS)) :] for digit_run in digit_runs}
-        for number in {
-            digit_run[position:] for digit_run in digits for position in range(len(digit_run) - len(suffix) + 1)
-        }:
-            for event in self.search(number, 1):
-                users = (event.user, event.callee_aor, event.transferred_by)
-                yield next((user for user in users if normalize_search_term(user) == number), event.callee_aor)
+        if len(suffix) >= MIN_INDEXED_DIGITS:
+            entries = self.log.find(make_name_key(suffix), suffix)
+        else:
+            entries = EventLog(self._list_newest_segments()).scan(suffix + b"@")
+        names: dict[bytes, bytes] = {}
+        for _, event in islice(_decode_events(entries), _MAX_EVENTS_PER_SUFFIX):
+            for user in (event.user, event.callee_aor, event.transferred_by):
+                if (number := normalize_search_term(user)).isdigit() and number.endswith(suffix):
+                    names.setdefault(number, user)
+        return iter(names.values())
+
+    def _list_newest_segments(self) -> list[LogSegment]:
+        segments: list[LogSegment] = []
+        for segment in reversed(self.log.segments):
+            if sum(each.arena.size for each in segments[:-1]) < _MAX_SCANNED_BYTES:  # the newest may be nearly empty
+                segments.insert(0, segment)
+        return segments
 
     def oldest_event_ms(self) -> int:
         """Return the time of the oldest event in Unix ms, or 0 if there is none."""
-        position = self.ring_buffer.oldest_position()
-        body = self.ring_buffer.read_event_body(position) if position else b""
-        return HistoryEvent.decode(body).at_ms if body else 0
+        return next((event.at_ms for _, event in _decode_events(self.log.scan())), 0)
+
+    @property
+    def is_full(self) -> bool:
+        """True if the history last made room by deleting events that had not expired."""
+        return bool(self.log.segments) and self.log.segments[-1].has_displaced

@@ -105,6 +105,22 @@ class InterProcessQueue:
         """Discard all queued messages. The inbox must have no consumer."""
         self.arena.put_u64(_READ_POSITION_OFFSET, self.arena.u64(_WRITE_POSITION_OFFSET))
 
+    def erase_read_messages(self) -> None:
+        """Overwrite the messages that have been read, which otherwise stay in the file. Any process may call this."""
+        if not self._lock():
+            return
+        try:
+            position = self.arena.u64(_WRITE_POSITION_OFFSET)
+            end = self.arena.u64(_READ_POSITION_OFFSET) + self.capacity_bytes
+            while position < end:
+                offset = position & (self.capacity_bytes - 1)
+                size = min(end - position, self.capacity_bytes - offset, _RESTART_EMPTY_RING_AFTER_BYTES)
+                if not self.arena.is_zero(_RING_DATA_OFFSET + offset, size):  # unused pages stay clean
+                    self.arena.zero(_RING_DATA_OFFSET + offset, size)
+                position += size
+        finally:
+            self.arena.unlock(_LOCK_OFFSET)
+
     def push(self, listener_id: int, source_sockaddr: bytes, received_at_ns: int, data: bytes) -> bool:
         """Append a message to the inbox; return False if it is full or its lock timed out.
 

@@ -44,6 +44,14 @@ _AUTH_HEADER_PATTERN: Final = re.compile(
 )
 # push notification token
 _PUSH_TOKEN_PATTERN: Final = re.compile(rb"(;pn-(?:prid|tok)=)[^;>\s]+", re.IGNORECASE)
+# SDP lines with SRTP keys (RFC 4568, RFC 4567, RFC 8866 §5.12) or an ICE password
+_MEDIA_KEY_PATTERN: Final = re.compile(rb"(\n(?i:a=(?:crypto:(?:\d+ \w+ )?|key-mgmt:|ice-pwd:)|k=))([^\r\n]*)")
+
+
+def redact_media_keys(data: bytes) -> bytes:
+    """Return the message without the keys in its SDP. Its length stays, so that Content-Length remains right."""
+    start = max(0, data.find(b"\n\r\n")) if b"\n\n" not in data else 0  # the body is faster to search
+    return data[:start] + _MEDIA_KEY_PATTERN.sub(lambda match: match[1] + b"X" * len(match[2]), data[start:])
 
 
 def redact_secrets(data: bytes) -> bytes:

@@ -10,6 +10,7 @@ import orjson
 CONFIG_FILE_TRACE_NAME: Final = "hep"  # name of the trace configured by [trace] hep
 # collector value for a trace shown only on the status page
 STATUS_PAGE_AS_TRACE_DESTINATION: Final = "page"
+FAILED_CALL_MASK: Final = 0  # in place of a trace mask: the messages of a failed call, which 1.4's tracer ignores
 OUTGOING_MESSAGE_FLAG: Final = 1 << 15  # flag in the trace mask: the message is outgoing
 
 

@@ -115,6 +115,9 @@ class TransactionUser(TimerOwner):
         called when the retransmission interval (timer E) reaches T2.
         """
 
+    def on_invite_rejected(self, client: Transaction, response: Message) -> None:
+        """Handle the first failure response to an INVITE, just before the ACK replaces it in `client.datagram`."""
+
     def on_transaction_released(self, transaction: Transaction) -> None:
         """Handle the end of a transaction. The transaction user must drop its references to it,
         because the garbage collector does not see all of the core's objects.
@@ -482,6 +485,8 @@ class TransactionLayer:
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response, and store it for retransmission in place of the INVITE."""
         if response is not None and not client.datagram.startswith(b"ACK "):
+            if client.transaction_user is not None:
+                client.transaction_user.on_invite_rejected(client, response)
             try:
                 client.datagram = build_ack(parse(client.datagram), response)
             except BadMessage:

@@ -108,6 +108,7 @@ class Service(IncomingCalls, StarCodes):
         self, request: sipherd.Request, caller: sipherd.User | None, callee: sipherd.User, name: str, is_extension: bool
     ) -> None:
         """Address a request to the user who has a name or a number."""
+        request.set_callee(callee)
         request.change_uri(user=quote(name, safe="+"), host=callee.domain)
         if not (caller and request.is_same_domain):
             request.remove_auto_answer()  # only the callee's own tenant may switch on a speakerphone

@@ -173,6 +173,7 @@ CASES = [
     ([("table_set", "notes", "key", "value"), ("table_remove", "notes", "key")], lambda node: not table_value(node)),
     *(([(name,)], None) for name in ("address_reload", "auth_drop", "domain_reload", "dr_reload", "ds_reload")),
     ([("reg_reload",)], None),
+    ([("history_erase", "dora@example.com")], None),
     ([("gateway_restarted", "north")], None),
     ([("rtp_relay_update",)], None),
 ]

@@ -49,3 +49,18 @@ def test_history_is_replicated_and_survives_crashes(make_server):
         assert history_of(server, "4930111") == before
     other.stop()
     wait_for(lambda: history_of(one, "node 2") == ["unreachable from node 1"])
+
+
+def test_erasure_reaches_a_node_that_was_down_and_spares_the_next_owner(make_server):
+    pair = Pair(make_server)
+    one, other = start_both(pair.node(1, pair.url(2)), pair.node(2, pair.url(1)))
+    call_unknown_user(one, "4930111")
+    wait_for(lambda: history_of(other, "4930111"))
+    other.stop()
+    assert one.ctl("history_erase", "4930111@example.com") == {"events": 1}
+    register(one, "4930111")
+    wait_for(lambda: history_of(one, "4930111"))
+    other.start()
+    wait_for(lambda: "action=history_erase result=OK" in other.log)
+    wait_for(lambda: history_of(other, "4930111") == history_of(one, "4930111"))
+    assert [text.split()[0] for text in history_of(other, "4930111")] == ["registered"]

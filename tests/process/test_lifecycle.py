@@ -187,7 +187,7 @@ def test_stop_leaves_only_expected_runtime_files(server):
         "limits.table",
         "changes.ring",
         "events.ring",
-        "history.ring",
+        "history",
         "destinations.table",
         "dns.table",
         "gateways.table",

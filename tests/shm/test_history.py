@@ -12,6 +12,7 @@ from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, hash_search_term_to_bucket, normalize_search_term
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
 from tests.support.shm.processes import crash_points
+from workers.tables.log_files import LogWriter, open_log
 
 NOON = 1_700_000_000_000
 ALICE, BOB = b"4930111@example.com", b"4930222@example.com"
@@ -21,6 +22,19 @@ def call(number: int, user: bytes = ALICE, other: bytes = BOB, **more: object) -
     """Return an answered-call event whose time and Call-ID depend on `number`."""
     fields = {"source": b"203.0.113.8:5060", "call_id": b"call-%d@x" % number, "code": 200}
     return HistoryEvent(EventKind.CALL, NOON + number * 1_000, user, other, **{**fields, **more})
+
+
+def open_writer(directory) -> CallAndRegistrationHistory:
+    return CallAndRegistrationHistory(LogWriter(directory, MIN_FILE_BYTES + 5, pytest.fail).log)  # any size must work
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_accounts_round_trip_through_encoding(seed):
+    choices = random.Random(seed)
+    names = ("caller_account", "callee_account", "other_accounts", "billed_to", "cost", "forwards", "cause", "reason")
+    event = call(1, **{name: choices.choice((b"", b"", ALICE, BOB, b"x" * 129)) for name in names})
+    event = event._replace(is_withheld=seed % 3 == 0)
+    assert HistoryEvent.decode(event.encode() + bytes(seed)) == event
 
 
 def test_event_round_trips_through_encoding():
@@ -62,9 +76,8 @@ def test_name_lookup_ignores_case_and_notation():
         assert hash_search_term_to_bucket(name) == hash_search_term_to_bucket(normalize_search_term(name))
 
 
-def test_newest_event_evicts_the_oldest():
-    # the size is a setting, so any number must work
-    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES + 5)
+def test_newest_event_evicts_the_oldest(tmp_path):
+    history = open_writer(tmp_path)
     random.seed(7)
     added = [
         call(n, *(b"%d@x" % random.randrange(50) for _ in "ab"), phrase=b"x" * (n % 99))._replace(
@@ -129,9 +142,9 @@ def test_repeated_event_is_counted_in_the_first_entry():
     assert first.occurrences >= 480
 
 
-def test_a_number_is_found_by_its_last_digits():
-    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
-    for number in range(20_000):  # wraps the ring more than once
+def test_a_number_is_found_by_its_last_digits(tmp_path):
+    history = open_writer(tmp_path)
+    for number in range(20_000):  # more than the history holds
         history.add(call(number, b"%d@192.0.2.1" % (4930_000_000 + number), b"+1%d@x" % number))
     numbers = set(history.phone_numbers_ending_with(b"19876"))
     assert numbers == {b"4930019876@192.0.2.1", b"+119876@x"}
@@ -139,19 +152,11 @@ def test_a_number_is_found_by_its_last_digits():
     short, long = b"77777@x", b"123456789077777@x"
     history.add(call(20_000, short, long))
     assert set(history.phone_numbers_ending_with(b"77777")) == {short, long}
+    assert set(history.phone_numbers_ending_with(b"077777")) == {long}
 
 
-def test_number_spanning_two_file_chunks_is_found(monkeypatch):
-    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
-    history.add(call(1))
-    at = history.ring_buffer.arena.copy(history.ring_buffer.file_offset(0), 999).index(b"0111@")
-    for shift in (-1, 2):
-        monkeypatch.setattr("proxy.shm.history.SCAN_CHUNK_BYTES", at + shift)
-        assert [*history.phone_numbers_ending_with(b"0111")] == [ALICE]
-
-
-def test_event_chains_find_events_by_category():
-    history = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
+def test_event_chains_find_events_by_category(tmp_path):
+    history = open_writer(tmp_path)
     kinds = {
         EventCategory.FAILURES: {"code": 403, "rejected_by": b"gateway north"},
         EventCategory.GATEWAY_CALLS: {"code": 200, "gateways": b"north south"},
@@ -248,7 +253,7 @@ def test_event_is_found_by_account_and_by_transferor():
     history.add(event)
     history_event = call(2, transferred_by=b"call_transfer")  # transferred by a control command
     history.add(history_event)
-    assert history.search(b"203.0.113.8", 9) == [history_event]
+    assert history.search(b"203.0.113.8", 9) == [history_event, event]
     assert history.search(b"carol", 9) == [event]
     assert event.matches_search(ALICE)
     assert event.matches_search(b"4930111")
@@ -293,7 +298,7 @@ def test_old_events_are_purged():
     assert history.search(ALICE, 99) == [call(n) for n in range(9, 3, -1)]
     history.delete_older_than(NOON + 99_000, 99)
     assert history.search(ALICE, 99) == []
-    left = history.ring_buffer.arena.copy(history.ring_buffer.file_offset(0), 9_999)
+    left = history.log.segments[0].arena.copy(0, MIN_FILE_BYTES)
     assert (ALICE in left, b"@x" in left) == (False, False), "the data is erased from the file"
     assert history.oldest_event_ms() == 0
     history.add(call(11))
@@ -313,12 +318,11 @@ def test_recently_repeated_event_is_not_purged():
 
 def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     """The next writer may or may not find the interrupted event, but finds all earlier ones."""
-    path = str(tmp_path / "history")
-    CallAndRegistrationHistory.create(path, MIN_FILE_BYTES).close()
+    open_writer(tmp_path).close()
     earlier_events: list[HistoryEvent] = []
     for number, kill in enumerate(crash_points(5)):
-        kill(lambda number=number: CallAndRegistrationHistory.open_exclusive(path).add(call(number)))
-        history = CallAndRegistrationHistory.open_exclusive(path)
+        kill(lambda number=number: open_writer(tmp_path).add(call(number)))
+        history = open_writer(tmp_path)
         history_events = history.search(ALICE, 999)[::-1]
         assert history_events[: len(earlier_events)] == earlier_events
         assert len(history_events) - len(earlier_events) < 2
@@ -330,14 +334,11 @@ def test_history_survives_a_writer_crash_at_any_store(tmp_path):
     assert call(number) in earlier_events
 
 
-def test_only_one_process_can_be_the_writer(tmp_path):
-    path = str(tmp_path / "history")
-    CallAndRegistrationHistory.create(path, MIN_FILE_BYTES).close()
-    writer = CallAndRegistrationHistory.open_exclusive(path)
-    with pytest.raises(ShmError):
-        CallAndRegistrationHistory.open_exclusive(path)
+def test_reader_sees_what_the_writer_has_added(tmp_path):
+    writer = open_writer(tmp_path)
+    reader = CallAndRegistrationHistory(open_log(tmp_path))
     writer.add(call(1))
-    assert CallAndRegistrationHistory.open_shared(path).search(ALICE, 9) == [call(1)]
+    assert reader.search(ALICE, 9) == [call(1)]
 
 
 def test_repeated_failure_has_the_newest_call_id_and_earlier_calls_stay_findable():

@@ -20,6 +20,11 @@ def read_text(cdr: CdrFields, name: str) -> str:
     return value if type(value) is str else ""
 
 
+def _read_list(cdr: CdrFields, name: str) -> list[object]:
+    value = cdr.get(name)
+    return value if type(value) is list else []
+
+
 def read_end_ms(cdr: CdrFields) -> int:
     """Return when the call ended, which decides the period that it belongs to."""
     return round(float(cdr.get("end") or 0) * 1_000)
@@ -33,6 +38,18 @@ def read_payer(cdr: CdrFields) -> str:
         or read_text(cdr, "account")
         or read_text(cdr, "source").rpartition(":")[0].strip("[]")
     )
+
+
+def list_called_users(cdr: CdrFields) -> list[str]:
+    """Return the users who were called, also if they then forwarded or missed the call, or if a colleague answered."""
+    forwarders = [each.get("user") for each in _read_list(cdr, "forwards") if type(each) is dict]
+    users = [cdr.get("called_user"), *_read_list(cdr, "addressed_users"), *forwarders]
+    return [user for user in users if type(user) is str and user]
+
+
+def list_calling_users(cdr: CdrFields) -> list[str]:
+    """Return the users who placed or transferred the call. After a forward, another user pays for it."""
+    return [user for name in ("account", "transferor") if (user := read_text(cdr, name))]
 
 
 def find_tenant(party: str) -> str:

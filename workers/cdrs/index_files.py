@@ -18,7 +18,7 @@ from workers.cdrs import index_part
 from workers.cdrs.store import DIRECTORY_MODE, FILE_MODE, require_free_space
 from workers.system.durable_files import create_staging_file, install_durably
 
-INDEX_VERSION: Final = 1  # files of another version are ignored and deleted
+INDEX_VERSION: Final = 2  # files of another version are ignored and deleted
 _DIRECTORY: Final = "index"
 _FILE_NAME: Final = re.compile(rf"(.+)\.([0-9]+)-([0-9]+)\.v{INDEX_VERSION}")
 _SMALL_PART_BYTES: Final = 256 << 10  # a query indexes up to this much of a growing segment itself

@@ -25,6 +25,9 @@ _PAYER_FIELDS: Final = frozenset(
     {"billed_to", "forwarded_by", "transferred_by", "cost", "price_per_minute", "billed_seconds", "cost_estimated"}
 )
 _PRESENTED_FIELDS: Final = frozenset({"caller", "caller_id", "call_id", "attest", "verstat"})
+_CALLER_FIELDS: Final = ("account", "caller", "caller_id", "call_id", "source")
+# Where another customer has forwarded a call.
+_TARGET_FIELDS: Final = frozenset({"destination", "dialled", "number", "called_user", "callee_tag", "refused_by"})
 # What the provider buys from whom.
 _PROVIDER_FIELDS: Final = frozenset(
     {"cost", "price_per_minute", "billed_seconds", "cost_estimated", "gateways", "destination", "failed_attempts"}
@@ -73,15 +76,26 @@ class Selection:
             return None
         if self.user_names or self.tenant:
             is_payer = self._is_customer(fields.read_payer(cdr))
-            is_callee = self._is_customer(fields.read_text(cdr, "called_user"))
-            if not {"outgoing": is_payer, "incoming": is_callee, "": is_payer or is_callee}[self.direction]:
+            is_callee = any(map(self._is_customer, fields.list_called_users(cdr)))
+            is_party = is_payer or is_callee or any(map(self._is_customer, fields.list_calling_users(cdr)))
+            if not {"outgoing": is_payer, "incoming": is_callee, "": is_party}[self.direction]:
                 return None
-            if not is_payer or cdr.get("forwarded_by") or cdr.get("transferred_by"):
-                cdr = _hide_other_party(cdr, is_payer)
+            cdr = self._hide_other_customers(cdr, is_payer)
             if not self.is_internal:
                 cdr = _keep_only(cdr, cdr.keys() - _PROVIDER_FIELDS)
         # This comes last, because a search for a withheld number would otherwise confirm it.
         return cdr if not self.number or self._has_number(cdr) else None
+
+    def _hide_other_customers(self, cdr: CdrFields, is_payer: bool) -> CdrFields:
+        is_passed_on = cdr.get("forwarded_by") or cdr.get("transferred_by")
+        if is_payer and not is_passed_on:
+            return cdr
+        shown = _hide_other_party(cdr, is_payer)
+        if is_payer or not is_passed_on or self._is_customer(fields.read_text(cdr, "called_user")):
+            return shown
+        if self._is_customer(fields.read_text(cdr, "account")):  # the customer has placed the call itself
+            shown = {**shown, **{name: cdr[name] for name in _CALLER_FIELDS if name in cdr}}
+        return _keep_only(shown, shown.keys() - _TARGET_FIELDS)
 
     def _is_customer(self, party: str) -> bool:
         is_user = not self.user_names or party in self.user_names

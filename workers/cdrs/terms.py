@@ -35,9 +35,9 @@ def list_numbers(cdr: CdrFields) -> set[str]:
 
 
 def list_terms(cdr: CdrFields) -> set[str]:
-    """Return the terms of a CDR's payer, called user, tenants, numbers and carrier."""
+    """Return the terms of a CDR's payer, users, tenants, numbers and carrier."""
     terms = {NUMBER + find_number_suffix(number) for number in list_numbers(cdr)}
-    for party in (fields.read_payer(cdr), fields.read_text(cdr, "called_user")):
+    for party in (fields.read_payer(cdr), *fields.list_calling_users(cdr), *fields.list_called_users(cdr)):
         terms.add(USER + party)
         terms.add(TENANT + fields.find_tenant(party))
     terms.add(CARRIER + fields.read_carrier(cdr))

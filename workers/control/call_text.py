@@ -1,4 +1,4 @@
-"""Describes the failed attempts, the end and the audio of a call in the history, as plain text."""
+"""Describes the forwards, the failed attempts, the end and the audio of a call in the history, as plain text."""
 
 from __future__ import annotations
 
@@ -26,6 +26,16 @@ _AUDIO_MEASURES: Final = {
     "mos": "MOS {:g}",
     "idle_seconds": "none in the last {} s",
 }
+_FORWARD_REASON_TEXTS: Final = {  # RFC 5806
+    "unconditional": "always",
+    "user-busy": "when busy",
+    "no-answer": "after no answer",
+    "unavailable": "when unreachable",
+    "time-of-day": "outside the opening hours",
+    "do-not-disturb": "on do not disturb",
+    "deflection": "by the phone",
+    "follow-me": "while the phones rang",
+}
 _LOCAL_CAUSES: Final = ("media_relay", "forbidden_target")
 _CALLEE_CAUSES: Final = ("busy", "declined", "no_answer")
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # the JSON may come from another node
@@ -39,6 +49,21 @@ def describe_call_summary(event: HistoryEvent) -> list[str]:
     with suppress(*_MALFORMED):
         clauses += _describe_audio(orjson.loads(event.media or b"{}"))
     return [clause for clause in clauses if clause]
+
+
+def describe_forwards(event: HistoryEvent) -> list[str]:
+    """Return a clause for each forward of a call, such as "forwarded by bob@example.com to +4915112345678 (always)"."""
+    try:
+        return [_describe_forward(forward) for forward in orjson.loads(event.forwards or b"[]")]
+    except _MALFORMED:
+        return []
+
+
+def _describe_forward(forward: dict[str, Any]) -> str:
+    notes = _FORWARD_REASON_TEXTS.get(forward["reason"], forward["reason"])
+    if "code" in forward:
+        notes += "; cancelled" if forward["code"] == 487 else f"; failed with {forward['code']}"
+    return f"forwarded by {forward['user']} to {forward['target']} ({notes})"
 
 
 def list_failed_attempts(event: HistoryEvent) -> list[tuple[str, str]]:

@@ -37,8 +37,9 @@ from proxy.dialog.profiles import PARKED_CALLS_PROFILE
 from proxy.limits.causes import CAUSES, TRUNK_CREDENTIALS, UNKNOWN_NUMBER
 from proxy.shm.event_ring import normalize_search_term
 from proxy.shm.history import EventKind, HistoryEvent
-from workers.control.call_text import describe_call_summary
+from workers.control.call_text import describe_call_summary, describe_forwards
 
+_ERASED: Final = "an erased user"
 _REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
 _B2B_COMMAND_PREFIX: Final = b"b2b_"
@@ -138,16 +139,14 @@ def format_event_sentence(
 
 
 def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter) -> str:
-    subject = formatter.format_search_term(event.user)
-    other_party = formatter.format_search_term(event.callee_aor)
-    is_transferor = b"@" in event.transferred_by and normalize_search_term(search_term) == normalize_search_term(
-        event.transferred_by
-    )
+    subject, other_party = (formatter.format_search_term(x) if x else _ERASED for x in (event.user, event.callee_aor))
+    is_transferor = b"@" in event.transferred_by and _is_about(search_term, event.transferred_by, b"", event)
     if is_transferor:
         action = f"transferred {subject} to {other_party}"
-    elif search_term and normalize_search_term(search_term) == normalize_search_term(event.callee_aor):
-        action = f"{subject} called"
-    elif search_term and normalize_search_term(search_term) == normalize_search_term(event.user):
+    elif _is_about(search_term, event.callee_aor, event.callee_account, event):
+        is_alias = normalize_search_term(search_term) != normalize_search_term(event.callee_aor)
+        action = f"{subject} called {other_party}" if is_alias else f"{subject} called"
+    elif _is_about(search_term, event.user, event.caller_account, event):
         action = f"called {other_party}"
     else:
         action = f"{subject} called {other_party}"
@@ -155,6 +154,7 @@ def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEv
         action += f", by the command {formatter.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_transferor:
         action += f", transferred by {formatter.format_search_term(event.transferred_by)}"
+    action += "".join(f", {formatter.format_text(clause.encode())}" for clause in describe_forwards(event))
     if event.code != 200:
         return f"{action}: {format_rejection_sentence(event, formatter)}"
     duration = format_duration(event.duration_s)
@@ -165,6 +165,13 @@ def _describe_call(event: HistoryEvent, search_term: bytes, formatter: HistoryEv
     if event.cause:
         return f"{action}, answered and ended after {duration}: {_describe_cause(event, formatter)}"
     return f"{action}, talked for {duration}"
+
+
+def _is_about(search_term: bytes, name: bytes, account: bytes, event: HistoryEvent) -> bool:
+    """Return True if a search is for the party with this name and account. Two tenants may have the same names."""
+    if search_term in event.accounts:
+        return search_term == (account or name)
+    return bool(search_term) and normalize_search_term(search_term) == normalize_search_term(name)
 
 
 def _describe_gateway(event: HistoryEvent, formatter: HistoryEventFormatter) -> str:

@@ -27,6 +27,7 @@ from workers.runtime.spending import read_spending_alerts
 from workers.runtime.user_directory import open_directory_records
 from workers.settings.service import SERVICE_CARRIERS
 from workers.system.clocks import wall_ms
+from workers.tables.history_files import HOUR_MS, open_history
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 
 if TYPE_CHECKING:
@@ -48,6 +49,16 @@ def rejected_reload_warnings(context: ChildProcessContext) -> Iterator[str]:
     # the outcome is outdated after an upgrade, and while a successful reload is being committed
     if outcome.refused and outcome.edition == context.config_reload_state.committed_revision_number:
         yield f"the last reload was rejected: {outcome.refused[0].removesuffix('.')}"
+
+
+def short_history_warnings(context: ChildProcessContext, now: float) -> Iterator[str]:
+    """Yield a warning if the history is too small for `[control] history_hours`. `now` is a Unix time."""
+    history, hours = open_history(context.config), context.config.control.history_hours
+    if history.is_full and now * 1_000 - history.oldest_event_ms() < hours * HOUR_MS:
+        yield (
+            f"the history is full, and holds less than [control] history_hours ({hours}): raise history_bytes, or "
+            "make room in runtime_dir, of which it takes at most a quarter"
+        )
 
 
 class TrunkRegistrationWatch:

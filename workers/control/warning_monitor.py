@@ -25,6 +25,7 @@ from workers.control.node_warnings import (
     media_relay_warnings,
     outdated_streams_warnings,
     rejected_reload_warnings,
+    short_history_warnings,
     spending_warnings,
 )
 from workers.policy.policy_script import run_script
@@ -48,6 +49,7 @@ def find_node_warnings(context: ChildProcessContext, now: float) -> Iterator[str
     yield from find_config_warnings(context.config, now)
     yield from outdated_streams_warnings(context, now)
     yield from full_table_warnings(context)
+    yield from short_history_warnings(context, now)
     yield from rejected_reload_warnings(context)
 
 

@@ -126,8 +126,8 @@ class ControlSettings(SettingsSection):
     """
 
     history_bytes: Annotated[SizeInBytes, Field(ge=0, le=1 << 34)] = 0
-    """Size of the history file, at least 1 MiB. When it is full, the oldest events are overwritten.
-    0: 640 bytes per AoR of `[location] capacity`, enough for about a day.
+    """The size to which the history may grow, at least 1 MiB; see docs/trouble.md#size-of-the-history. 0: for each
+    of `history_hours`, 10 kB per dialog of `[dialog] capacity` and 32 bytes per AoR of `[location] capacity`.
     """
 
     @property

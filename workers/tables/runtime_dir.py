@@ -20,7 +20,10 @@ LOCK_FILE: Final = "sipherd.lock"
 CONTROL_SOCKET: Final = "control.sock"
 SESSIONS_DIRECTORY: Final = "sessions"  # of the console
 CONSOLE_PORT_FILE: Final = "console.port"  # the port that `sipherd console` has opened, without `[control] http`
-EVENT_HISTORY_FILE: Final = "history.ring"
+EVENT_HISTORY_DIRECTORY: Final = "history"
+RELEASED_HISTORY_FILE: Final = "history.ring"  # the history of release 1.4
+# the messages of failed calls: those of users and gateways, and those of unauthenticated callers
+KEPT_CALL_DIRECTORIES: Final = ("failed-calls", "rejected-calls")
 HOURLY_STATS_FILE: Final = "hour.json"  # traffic of the last hour
 DAILY_STATS_FILE: Final = "day.json"  # statistics of the last 24 hours
 TRACED_MESSAGES_FILE: Final = "messages.ring"  # traced messages for the status page

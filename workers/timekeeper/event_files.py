@@ -1,4 +1,4 @@
-"""Opens the event history file and the webhook outbox, and recreates them if their configured size has changed."""
+"""Opens the webhook outbox, and recreates it if its configured size has changed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FileT = TypeVar("FileT", bound=EventRingFile)
 
 
 def open_event_file(kind: type[FileT], path: Path, size: int, log_error: Callable[..., None]) -> FileT:
-    """Open the event history file or the webhook outbox as an object of the class `kind`.
+    """Open the webhook outbox as an object of the class `kind`.
 
     A missing file is created with `size` bytes. A file of another size is recreated, and its events
     are copied over.

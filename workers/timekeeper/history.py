@@ -19,7 +19,6 @@ from proxy.registrar.expire import BindingExpiryCutoffs
 from proxy.registrar.history_events import expiry_event
 from proxy.registrar.layout import TOMBSTONE_FLAG
 from proxy.registrar.record import binding_count
-from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import (
     MAX_EVENTS_TO_CHECK_FOR_DUPLICATES,
     CallAndRegistrationHistory,
@@ -36,9 +35,9 @@ from proxy.shm.history_codec import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from workers.tables.history_files import HOUR_MS, HistoryFiles, find_history_limit
 from workers.timekeeper.daily_metrics import DailyMetricsSampler
-from workers.timekeeper.event_files import open_event_file
+from workers.timekeeper.erasures import PendingErasures
 from workers.timekeeper.traffic_samples import TrafficSampler
 from workers.timekeeper.webhook import MAX_OUTBOX_OPEN_FAILURES, NAME_AND_FIELDS_BY_EVENT_KIND, WebhookOutboxWriter
 
@@ -49,14 +48,25 @@ _FILE_OPEN_RETRY_DELAY_S: Final = 5.0  # retry delay if the file cannot be opene
 _EXPIRED_EVENTS_PER_BATCH: Final = 1_000
 _MAX_EVENTS_PER_TICK: Final = 20_000
 _EVENTS_PER_CPU_YIELD: Final = 64
-# rejections may fill at most 1/4 of the file per retention period
-_FILE_SIZE_TO_REJECTION_QUOTA_RATIO: Final = 4
-_TYPICAL_EVENT_BYTES: Final = 160
+# The shares of the history that each group of rejections may fill per retention period
+_REJECTION_SHARE: Final = 0.5  # calls of users and gateways
+_REGISTRATION_REJECTION_SHARE: Final = 0.125  # REGISTERs for existing users
+_UNAUTHENTICATED_REJECTION_SHARE: Final = 0.25  # all others
+_MAX_UNAUTHENTICATED_REJECTION_BYTES: Final = 16 << 20
+_TYPICAL_EVENT_BYTES: Final = 200
 _SIP_STATUS_OK: Final = 200
 MAX_CALLS_IN_DUPLICATE_FILTER: Final = 20_000  # ended calls remembered as already recorded
-_CALL_EVENTS_PER_REPLICATION_BATCH: Final = 16  # the longest events then stay below 64 KiB
-HOUR_MS: Final = 3_600_000
-HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
+_CALL_EVENTS_PER_REPLICATION_BATCH: Final = 8  # the longest events then stay below 64 KiB
+
+
+class _RejectionQuota:
+    """The bytes that one group of rejections may still add to the history. It refills once per retention period."""
+
+    def __init__(self, size_bytes: float) -> None:
+        self.size_bytes = self.left_bytes = size_bytes
+
+    def refill(self, share: float) -> None:
+        self.left_bytes = min(self.size_bytes, self.left_bytes + self.size_bytes * share)
 
 
 class EventHistoryWriter:
@@ -68,11 +78,10 @@ class EventHistoryWriter:
         self._process_context = process_context
         self._counters = process_context.tables.process_table.counters(process_context.process_table_row)
         settings = process_context.config.control
-        self._path = process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
+        self._files = HistoryFiles(process_context.config, process_context.log.warning, process_context.heartbeat)
+        self._erasures = PendingErasures(process_context)
         self._node_id = process_context.config.node.id
         self._retention_hours = settings.history_hours
-        file_bytes = settings.history_bytes or HISTORY_BYTES_PER_PHONE * process_context.config.location.capacity
-        self._file_size_bytes = max(MIN_FILE_BYTES, file_bytes)
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
         # the durations of ended calls by the CDR's `gateways`, until `GatewayQualitySampler` takes them
@@ -85,7 +94,12 @@ class EventHistoryWriter:
         self._recorded_unanswered_call_keys: OrderedDict[tuple[bytes, int], None] = OrderedDict()
         self._call_events_to_replicate: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._bytes_left_for_rejection_events = self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
+        limit_bytes = find_history_limit(process_context.config)
+        self._customer_quota = _RejectionQuota(limit_bytes * _REJECTION_SHARE)
+        self._registration_quota = _RejectionQuota(limit_bytes * _REGISTRATION_REJECTION_SHARE)
+        self._unauthenticated_quota = _RejectionQuota(
+            min(limit_bytes * _UNAUTHENTICATED_REJECTION_SHARE, _MAX_UNAUTHENTICATED_REJECTION_BYTES)
+        )
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
@@ -93,24 +107,24 @@ class EventHistoryWriter:
         self.daily_metrics_sampler.tick(wall_ms // 1_000)
         self._traffic_sampler.tick(wall_ms // 1_000)
         if self._retention_hours == 0:
-            self._path.unlink(missing_ok=True)
+            self._files.delete()
         elif self._history is None and now >= self._next_file_open_attempt_at:
             self._next_file_open_attempt_at = now + _FILE_OPEN_RETRY_DELAY_S
             try:
-                log_error = self._process_context.log.error
-                self._history = open_event_file(
-                    CallAndRegistrationHistory, self._path, self._file_size_bytes, log_error
-                )
+                self._history = self._files.open_for_writing(now)
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
                 self._process_context.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            quota_bytes = self._file_size_bytes / _FILE_SIZE_TO_REJECTION_QUOTA_RATIO
-            refill = quota_bytes * (now - self._last_tick_at) / (self._retention_hours * 3_600)
-            self._bytes_left_for_rejection_events = min(quota_bytes, self._bytes_left_for_rejection_events + refill)
+            share = (now - self._last_tick_at) / (self._retention_hours * 3_600)
+            self._customer_quota.refill(share)
+            self._registration_quota.refill(share)
+            self._unauthenticated_quota.refill(share)
             self._last_tick_at = now
             self._history.delete_older_than(wall_ms - self._retention_hours * HOUR_MS, _EXPIRED_EVENTS_PER_BATCH)
+            self._files.delete_unused_files(now)
+            self._erasures.tick(now)
 
     @property
     def _can_record_events(self) -> bool:
@@ -146,7 +160,7 @@ class EventHistoryWriter:
                 break
             try:
                 if self._history is not None and is_answered_call(body) and get_u16(body, NODE_ID_OFFSET):
-                    add_answered_call_to_history(self._history.ring_buffer, body)  # from a peer
+                    add_answered_call_to_history(self._history.log, body)  # from a peer
                 elif reports_registrations or not self._store_first_registration(body):
                     self._dispatch_event(HistoryEvent.decode(body))
             except ShmError:  # possibly an event from another program version
@@ -160,8 +174,8 @@ class EventHistoryWriter:
         """Store and replicate a user's first recent registration without decoding it; False for any other event."""
         if self._history is None:
             return False
-        ring, search_depth = self._history.ring_buffer, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
-        stored = add_first_registration_to_history(ring, body, self._node_id, search_depth)
+        log, search_depth = self._history.log, MAX_EVENTS_TO_CHECK_FOR_DUPLICATES + 1
+        stored = add_first_registration_to_history(log, body, self._node_id, search_depth)
         if stored and not get_u16(body, NODE_ID_OFFSET):
             self._replicate_event(stored)
         return bool(stored)
@@ -185,6 +199,9 @@ class EventHistoryWriter:
         """Store an event in the history. If it occurred on this node, also pass it to the webhook
         and to the other nodes.
         """
+        if event.kind == EventKind.ERASURE:
+            self._erasures.add(event.user, event.at_ms)
+            return
         if event.node == 0 and self._is_not_duplicate_rejection(event):
             self.webhook.queue_event(event)
         if event.kind not in (EventKind.EMERGENCY_CALL, EventKind.SPENDING_ALERT):  # the history gets the call itself
@@ -201,13 +218,20 @@ class EventHistoryWriter:
         if self._history is None:
             return
         is_rejection = event.code not in (0, _SIP_STATUS_OK) or event.kind == EventKind.UNREADABLE
-        if is_rejection and self._bytes_left_for_rejection_events <= 0:
+        quota = self._select_quota(event)
+        if is_rejection and quota.left_bytes <= 0:
             return
         if event.node == 0:
             event = event._replace(node=self._process_context.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_rejection:
-            self._bytes_left_for_rejection_events -= _TYPICAL_EVENT_BYTES + len(event.failed_attempts)
+            quota.left_bytes -= _TYPICAL_EVENT_BYTES + len(event.failed_attempts)
+
+    def _select_quota(self, event: HistoryEvent) -> _RejectionQuota:
+        if not event.call_id:  # anybody can cause a failed REGISTER of a user, so those must not displace calls
+            return self._registration_quota if event.callee_account else self._unauthenticated_quota
+        was_admitted = event.caller_account or event.callee_account or event.reason or event.gateways
+        return self._customer_quota if was_admitted else self._unauthenticated_quota
 
     def _replicate_event(self, body: bytes) -> None:
         mailbox = self._process_context.clusterer_mailbox
@@ -226,7 +250,7 @@ class EventHistoryWriter:
             return
         body = encode_call_event(call, self._node_id)
         if is_answered_call(body):
-            if self._history is not None and add_answered_call_to_history(self._history.ring_buffer, body):
+            if self._history is not None and add_answered_call_to_history(self._history.log, body):
                 self._call_events_to_replicate.append(body)
         elif self._mark_call_recorded_if_new((call.key, call.created_ms)):
             event = HistoryEvent.decode(body)

@@ -1,8 +1,8 @@
 """The tracer process: sends copies of SIP messages to Homer, sngrep and opensips-cli as HEP 3.
 
 Workers put the copies into a ring buffer in shared memory, each with a bit mask of the traces that
-it matches. Operator commands arrive through the same buffer. The workers read the list of active
-traces from shared memory, where only the tracer writes it.
+it matches. Operator commands and the messages of failed calls arrive through the same buffer.
+The workers read the list of active traces from shared memory, where only the tracer writes it.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from proxy.limits.counters import MESSAGES_TRACED, TRACED_MESSAGES_LOST
 from proxy.tracing import hep
 from proxy.tracing.traces import (
     CONFIG_FILE_TRACE_NAME,
+    FAILED_CALL_MASK,
     OUTGOING_MESSAGE_FLAG,
     STATUS_PAGE_AS_TRACE_DESTINATION,
     Trace,
@@ -28,6 +29,7 @@ from proxy.tracing.traces import (
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
 from workers.runtime.periodic_loop import run_periodic_loop
 from workers.tracer.collectors import TraceCollector, create_trace_collector
+from workers.tracer.kept_calls import KeptCallWriter
 from workers.tracer.trace_store import TracedMessageRecorder
 
 if TYPE_CHECKING:
@@ -71,6 +73,7 @@ class Tracer:
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
                 self._last_allocated_trace_mask_bit = trace.number
         self._traced_message_recorder = TracedMessageRecorder(process_context)
+        self._kept_calls = KeptCallWriter(process_context)
         self._set_configured_hep_collector(process_context.config.trace.hep)
         process_context.reload_prepare_callback = self._prepare_reload
 
@@ -103,6 +106,8 @@ class Tracer:
         for trace_mask, addresses, moment_ns, data in messages:
             if trace_mask == LISTENER_ID_FOR_IPC_MESSAGES:
                 self._on_command(data, now)
+            elif trace_mask == FAILED_CALL_MASK:
+                self._kept_calls.store(data)
             else:
                 self._send_message_to_collectors(trace_mask, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
@@ -114,6 +119,7 @@ class Tracer:
             if collector.trace_end_reason:
                 self._end_trace(collector)
         self._traced_message_recorder.delete_expired_messages(now, wall)
+        self._kept_calls.delete_expired_calls(now, wall_ms)
         if len(messages) == MESSAGES_PER_BATCH:
             return 0
         return MESSAGE_BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS

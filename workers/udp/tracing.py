@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from proxy.limits.counters import TRACED_MESSAGES_LOST
+from proxy.tracing.failed_calls import FailedCallRecorder
 from proxy.tracing.selection import TraceSelector
-from proxy.tracing.traces import decode_traces
+from proxy.tracing.traces import FAILED_CALL_MASK, decode_traces
 from workers.runtime.internal_messages import InternalMessage
 from workers.udp.trace_tap import TraceTap
 
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 class SipTraceController:
     """Turns the copying of a worker's SIP messages to the tracer on and off.
 
-    A `TraceTap` is installed only while at least one trace is active.
+    A `TraceTap` is installed only while at least one trace is active. Failed calls are always passed on.
     """
 
     def __init__(
@@ -31,6 +33,15 @@ class SipTraceController:
         self.traffic_stats = traffic_stats
         self.applied_trace_list_version: tuple[int, ServerIdentity | None] = (0, None)
         worker.internal_message_handlers[int(InternalMessage.TRACES_CHANGED)] = self._on_traces_changed
+        if process_context.config.control.history_hours:
+            worker.features[FailedCallRecorder] = FailedCallRecorder(self._send_failed_call, self._find_listener)
+
+    def _send_failed_call(self, encoded_call: bytes) -> None:
+        if not self.tracer_inbox.push(FAILED_CALL_MASK, b"", 0, encoded_call):
+            self.traffic_stats.counters.add(TRACED_MESSAGES_LOST, 1)
+
+    def _find_listener(self, listener: int) -> bytes:
+        return self.worker.server_identity.listeners[listener].hostport
 
     def _on_traces_changed(self, data: bytes) -> None:
         """Handle the notification from the tracer process that a SIP trace has started or ended."""

@@ -40,11 +40,13 @@ from proxy.api.public.values import (
     to_public_target,
     validate_and_encode_next_hop,
 )
+from proxy.core.history import note_callee
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_rejections import reply_with_cause
 from proxy.core.policy_usage import MissingAwaitDetector
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.relay_future import RelayFuture
+from proxy.dialog.billing.call_accounts import add_callee
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_POLICY, REJECTED_NO_REGISTERED_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.access.sender_check import may_relay, may_save
@@ -564,6 +566,33 @@ class Request(RequestEditor):
         fork = self._request.fork
         if fork is not None and not fork.open_branch_count:
             fork.first_branch_index_for_best_response = len(fork.branches)
+
+    def set_callee(self, user: User) -> None:
+        """Name the user whom a call is for, so that it is in that user's history and CDRs whatever becomes of it.
+
+        A relay to a user's contacts does this too. Call it if the call may be rejected or sent elsewhere instead, such
+        as to voicemail. It starts dialog tracking, if that is enabled, and has no effect on other requests.
+
+        Args:
+            user: The callee, from `find_user`.
+
+        Example:
+            if callee := await request.find_user(request.uri.user):
+                request.set_callee(callee)
+                await request.relay_to("voicemail")
+        """
+        if not isinstance(user, User):
+            raise TypeError("`user` must be a user from find_user()")
+        request = self._request
+        if not request.forwarding.is_invite or request.in_dialog:
+            return
+        if request.forwarding.dialog is None and request.worker.dialog_tracker is not None:
+            track_call(request)
+        dialog = request.forwarding.dialog
+        if dialog is None:
+            note_callee(request, encode_text(user.aor))
+        else:
+            dialog.update_or_retry(add_callee, encode_text(user.aor))
 
     def forward(
         self, number: str, *, by: User, reason: str = "unconditional", max_forwards: int = 5

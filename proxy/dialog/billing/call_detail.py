@@ -59,6 +59,7 @@ from proxy.dialog.encoding.optional_fields import (
     BRIDGE_FIELD,
     CALLED_NUMBER_FIELD,
     CALLED_USER_FIELD,
+    CALLEES_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_DETAILS_FIELD,
     FORWARDED_BY_FIELD,
@@ -70,6 +71,7 @@ from proxy.dialog.encoding.optional_fields import (
     REJECTED_BY_FIELD,
     REJECTION_PHRASE_FIELD,
     REMOTE_PHONES_FIELD,
+    TRANSFEROR_FIELD,
     TRANSFERRED_BY_FIELD,
     VERSTAT_FIELD,
 )
@@ -311,6 +313,12 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
         if end >= 0:
             _cdr_buffer.add(b',"withheld":true')
     user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
+    callees = read_optional_field_value(encoded_dialog, CALLEES_FIELD)
+    if callees and callees != user:
+        _cdr_buffer.add(b',"addressed_users":' + orjson.dumps(decode_utf8_for_json(callees).split("\n")))
+    transferor = read_optional_field_value(encoded_dialog, TRANSFEROR_FIELD)
+    if transferor and transferor != read_optional_field_value(encoded_dialog, FORWARDED_BY_FIELD):
+        _add_json_string_to_cdr(b',"transferor":"', transferor)
     return _add_json_string_to_cdr(b',"called_user":"', user) if user else 0
 
 

@@ -78,6 +78,10 @@ class CallDetailRecord(TypedDict):
     """True if the caller withheld `caller_id`. Show that number only to the caller's own account."""
     called_user: NotRequired[str]
     """The user whose phone or PBX answered, as `user@domain`."""
+    addressed_users: NotRequired[list[Any]]
+    """The users to whom the call was addressed, in order, unless that is only `called_user`."""
+    transferor: NotRequired[str]
+    """The user who transferred the call, if another user then forwarded it."""
     cost: NotRequired[str]
     """[What the carrier that answered charges](#the-cost-of-a-call), as an exact decimal such as `0.0125`."""
     price_per_minute: NotRequired[str]

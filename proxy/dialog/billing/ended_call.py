@@ -8,7 +8,8 @@ from collections.abc import Sequence
 import orjson
 
 from proxy.dialog.billing.account import extract_user_at_host
-from proxy.dialog.billing.charge import read_duration_ms
+from proxy.dialog.billing.call_accounts import is_caller_withheld, list_callees, list_transferors
+from proxy.dialog.billing.charge import UNPRICED, find_answered_charge, read_duration_ms
 from proxy.dialog.billing.default_cause import default_cause
 from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
@@ -24,6 +25,7 @@ from proxy.dialog.encoding.header import (
 from proxy.dialog.encoding.layout import (
     FLAG_ACK_MISSING,
     FLAG_CALLER_ANONYMOUS,
+    FLAG_CALLER_AUTHENTICATED,
     FLAG_HAS_BRIDGE_STATE,
     FLAG_RECORDED,
     FLAG_USES_MEDIA_RELAY,
@@ -39,6 +41,8 @@ from proxy.dialog.encoding.optional_fields import (
     CAUSE_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_DETAILS_FIELD,
+    FORWARDED_BY_FIELD,
+    FORWARDS_FIELD,
     GATEWAYS_TRIED_FIELD,
     MEDIA_STATS_FIELD,
     MEDIA_SUMMARY_FIELD,
@@ -52,7 +56,8 @@ from proxy.dialog.states import END_REASON_TEXTS, EndReason
 from proxy.dialog.view import DialogView
 from proxy.limits import causes
 from proxy.shm.history import EventKind, HistoryEvent
-from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES, append_cause, encode_event, encode_summary
+from proxy.shm.history_codec import MAX_SUMMARY_JSON_BYTES, append_cause, encode_accounts, encode_event, encode_summary
+from proxy.shm.named_values import decode_pairs
 
 _HISTORY_EVENT_KIND_CALL = int(EventKind.CALL)
 STATUS_OK = 200
@@ -71,6 +76,7 @@ _REASON_FIELD_BY_END_REASON = {
     int(EndReason.UPSTREAM_BYE): CALLEE_REASON_FIELD,
 }
 _AUDIO_OVERDUE_MS = 2_000
+_MAX_OTHER_ACCOUNTS_BYTES = 1_500
 _MEDIA_STATISTICS_WAIT_S = 15
 
 
@@ -100,7 +106,46 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
     duration_ms = read_duration_ms(encoded_dialog) if is_answered else 0
     code = STATUS_OK if is_answered else read_end_code(p)
     event = encode_event(_HISTORY_EVENT_KIND_CALL, read_created_ms(p), texts, code, duration_ms, 1, 0, node)
+    if not account and has_flag(p, FLAG_CALLER_AUTHENTICATED):
+        account = texts[0]
+    event += encode_accounts(texts[0], texts[1], _list_account_texts(encoded_dialog, account, duration_ms))
     return append_cause(event, read_failure_cause(encoded_dialog)) + _encode_summary(encoded_dialog, is_answered)
+
+
+def _list_account_texts(record: bytes, caller: bytes, duration_ms: int) -> list[bytes]:
+    """Return a call's texts for `encode_accounts`."""
+    others = list_callees(record)
+    callee = others.pop(0) if others else EMPTY_BYTES
+    payer = read_optional_field_value(record, FORWARDED_BY_FIELD)
+    for user in list_transferors(record) if payer else ():
+        if user != callee and user not in others:
+            others.append(user)
+    lines = b"\n".join(others) if others else EMPTY_BYTES
+    if len(lines) > _MAX_OTHER_ACCOUNTS_BYTES:
+        lines = lines[:_MAX_OTHER_ACCOUNTS_BYTES].rpartition(b"\n")[0]
+    payer = payer or caller
+    withheld = b"1" if is_caller_withheld(record) else EMPTY_BYTES
+    return [caller, payer, _format_cost(record, duration_ms), callee, lines, _format_forwards(record), withheld]
+
+
+def _format_cost(record: bytes, duration_ms: int) -> bytes:
+    """Return the CDR's `cost`; empty if the call has none."""
+    charge = find_answered_charge(record, False)
+    if charge is None or charge.price_source == UNPRICED:
+        return EMPTY_BYTES
+    text = b"%07d" % charge.rate.cost(duration_ms)
+    return text[:-6] + b"." + text[-6:-4] + text[-4:].rstrip(b"0")
+
+
+def _format_forwards(record: bytes) -> bytes:
+    """Return the CDR's `forwards`, without the last ones if it is too long for the history."""
+    stored = read_optional_field_value(record, FORWARDS_FIELD)
+    if not stored:
+        return EMPTY_BYTES
+    entries = [entry for _, entry in decode_pairs(stored)]
+    while len(b",".join(entries)) > MAX_SUMMARY_JSON_BYTES:
+        entries.pop()
+    return b"[" + b",".join(entries) + b"]"
 
 
 def _encode_summary(encoded_dialog: bytes, is_answered: bool) -> bytes:

@@ -76,6 +76,12 @@ STATE_BEFORE_FORWARD_FIELD: Final = _declare(b"before_forward", BYTES, MergeRule
 # until the answer, the terms of each forward that rings beside other branches (parallel_forwards.py)
 PARALLEL_FORWARDS_FIELD: Final = _declare(b"parallel", BYTES, MergeRule.WINNER)
 TRANSFERRED_BY_FIELD: Final = _declare(b"transferred_by", BYTES, MergeRule.WINNER)  # user@domain of the transferor
+# user@domain of the transferor, if that is known to be a local user
+TRANSFEROR_FIELD: Final = _declare(b"transferor", BYTES, MergeRule.WINNER)
+# a line for each local user to whom the call was addressed (call_accounts.py)
+CALLEES_FIELD: Final = _declare(b"callees", BYTES, MergeRule.WINNER)
+# set if the caller has withheld its number, and the server has rejected the call
+WITHHELD_FIELD: Final = _declare(b"withheld", MARK, MergeRule.WINNER)
 # the names of the gateways that were tried
 GATEWAYS_TRIED_FIELD: Final = _declare(b"gateways", BYTES, MergeRule.WITH_2XX)
 # the number as sent, unless the callee is a registered phone

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 
 from proxy.core.context import WorkerContext
+from proxy.core.history import find_local_aor
 from proxy.core.request import ServerRequest
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.errors import BadMessage, LockTimeout
@@ -141,4 +142,6 @@ class ChallengeWatch(TimerOwner):
         event = HistoryEvent(EventKind.ABANDONED, self._worker.wall_ms, recipient, source=source, code=401, cause=cause)
         if message.method == "INVITE":
             event = event._replace(user=sender, callee_aor=recipient, call_id=message.call_id, code=407)
+        else:
+            event = event._replace(callee_account=find_local_aor(self._worker, message.to_uri))
         self._worker.log.add_to_event_history(event)

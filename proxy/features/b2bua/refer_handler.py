@@ -19,6 +19,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.user import User
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.optional_fields import TRANSFEROR_FIELD
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.feature_state.bridge import (
     STEP_AWAITING_TARGET_OFFER,
@@ -166,6 +167,7 @@ class AcceptedTransfer:
 
         def store_transferor(record: Dialog) -> bool:
             record.transferred_by, record.forwarded_by = transferor, b"" if user is None else user.aor
+            record.put(TRANSFEROR_FIELD, record.forwarded_by)
             return True
 
         call.is_transfer_invite = True

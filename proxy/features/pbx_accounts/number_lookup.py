@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from proxy.core.history import note_callee
 from proxy.core.privacy import asks_for_identity_privacy, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
 from proxy.core.user import User
@@ -34,6 +35,8 @@ async def lookup_number(request: ProxyRequest, number: Uri, number_format: str) 
     phones = lookup_contacts(request, owner, request.method)
     uri = parse_uri(owner)
     account = User(unescape_user(uri.user), uri.host)
+    if not phones and owner != number.raw and request.method == "INVITE" and number.user == request.uri.user:
+        note_callee(request, account.aor)
     if phones and number_format:
         number = _note_format(request, phones[0].aor, number_format, number)
     if phones and auth is not None and await auth.is_pbx_account(account):

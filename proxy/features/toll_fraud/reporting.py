@@ -35,5 +35,7 @@ def log_denied_request(
             event_name,
             detail[:MAX_BYTES_PER_TEXT_FIELD],
             code=status,
+            caller_account=forwarding_state.authenticated_caller,
+            callee_account=target_aor,
         )
         worker.log.add_to_event_history(event)

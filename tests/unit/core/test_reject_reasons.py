@@ -272,6 +272,7 @@ def test_history_has_calls_and_registers_rejected_by_policy(tmp_path):
         HistoryEvent(kind, wall_ms, *names, *cause, code=403, cause=b"policy_rejection")
         for kind, names in parties_by_kind.items()
     ]
+    expected[1] = expected[1]._replace(callee_account=bob)
     assert kit.world.worker.log.history_events == expected
     kit = with_policy(tmp_path, "request.save()")  # also a REGISTER that cannot be saved
     kit.request("REGISTER", BOB, headers={"Require": "telepathy"})
@@ -331,6 +332,7 @@ def test_failures_of_tracked_calls_are_left_to_timekeeper(profiles, times):
     kit.answer(kit.request("INVITE", BOB)[-1], 486)
     names = b"alice@example.com", b"bob@example.com", b"192.0.2.1:5060", b"kit-2"
     failed = HistoryEvent(EventKind.CALL, wall_ms, *names, b"phone", b"Answer", code=486, cause=b"busy")
+    failed = failed._replace(callee_account=b"bob@example.com")
     assert [history_event for history_event in kit.world.worker.log.history_events if history_event.code] == [
         failed
     ] * times

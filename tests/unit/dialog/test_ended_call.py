@@ -51,7 +51,7 @@ def test_answered_call_is_stored_once_and_found_by_each_key(caller, callee, sour
     event = HistoryEvent(EventKind.CALL, record.created_ms, *parties, gateways=b"south", code=200)
     event = event._replace(duration_ms=duration_ms, node=7)
     assert HistoryEvent.decode(body) == event
-    assert [add_answered_call_to_history(history.ring_buffer, body), history.add(event)] == [True, False]
+    assert [add_answered_call_to_history(history.log, body), history.add(event)] == [True, False]
     later = event._replace(at_ms=event.at_ms + 1)  # another call with the same key
     assert history.add(later)
     assert list(history.newest_events_in_category(EventCategory.GATEWAY_CALLS)) == [later, event]
@@ -66,12 +66,13 @@ def test_event_names_rejecting_party_unless_call_was_answered():
     record.gateways_tried, record.outgoing_called_number, record.transferred_by = (b"one two", b"+49", b"t@x")
     texts = b"a@x", b"b@x", b"192.0.2.1:5060", b"c", b"policy", b"No", b"one two", b"+49"
     event = HistoryEvent(EventKind.CALL, 1_000, *texts, 480, account=b"c@x", transferred_by=b"t@x")
+    event = event._replace(caller_account=b"c@x", billed_to=b"c@x")  # an unverified transferor is no account
     assert build_call_history_entry(record) == event._replace(cause=b"policy_rejection")
     record.answered_ms = 4_000
     event = event._replace(rejected_by=b"", phrase=b"", code=200, duration_ms=5_000)
     assert build_call_history_entry(record) == event
     record.flags = FLAG_CALLER_ANONYMOUS
-    assert build_call_history_entry(record) == event._replace(user=b"c@x", account=b"")
+    assert build_call_history_entry(record) == event._replace(user=b"c@x", account=b"", is_withheld=True)
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ from proxy.shm.change_reader import STALLED_WRITER_TIMEOUT_MS, TableChangeLogRea
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.database_table_cache import SharedDatabaseTableCache
 from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.event_log import EventLog, LogSegment
 from proxy.shm.event_ring import EventRing
 from proxy.shm.flood_sources import FloodSourceTable
 from proxy.shm.flows import FlowTable
@@ -541,39 +542,57 @@ def test_ban_survives_a_concurrent_first_packet_from_its_source():
         assert {source for source, _ in sources.list_bans(NOW)} <= {banned}
 
 
-def deliver(past: CallAndRegistrationHistory) -> list[UndeliveredEvent]:
-    """Return the waiting events; those that evicted them must appear all or not at all."""
-    pending_events = EventOutbox(past.ring_buffer).pending_events(9)
-    return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
-
-
-@pytest.mark.parametrize(
-    "observe",
-    [
-        lambda past: past.search(b"alice", 9),
-        lambda past: [*past.newest_events_in_category(EventCategory.FAILURES)],
-        deliver,
-    ],
-)
-def test_event_evicted_while_being_read_is_complete_or_absent(observe):
-    events = [HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number) for number in (0, 1)]
-
+def test_webhook_event_evicted_while_being_read_is_complete_or_absent():
     def make() -> EventRing:
-        return apply_all(
-            CallAndRegistrationHistory.create(None, MIN_FILE_BYTES), *(partial(add, event) for event in events)
-        ).ring_buffer
+        outbox = EventOutbox.create(None, MIN_FILE_BYTES)
+        outbox.add(b"1", b"first"), outbox.add(b"2", b"second")
+        return outbox.ring_buffer
 
-    def add(event: HistoryEvent, past: CallAndRegistrationHistory) -> None:
-        past.add(event)
+    def deliver(ring: EventRing) -> list[UndeliveredEvent]:
+        """Return the waiting events; those that evicted them must appear all or not at all."""
+        pending_events = EventOutbox(ring).pending_events(9)
+        return [] if pending_events and pending_events[0].text.startswith(b"\xff") else pending_events
 
     def displace(ring: EventRing) -> None:
         for _ in range(600):
             ring.append(b"\xff" * 999, 1, 1, 1, 1)
 
-    complete = observe(CallAndRegistrationHistory(make()))
+    complete = deliver(make())
     assert len(complete) == 2
-    for _, seen, _ in interleavings(make, lambda ring: observe(CallAndRegistrationHistory(ring)), displace, 9):
+    for _, seen, _ in interleavings(make, deliver, displace, 9):
         assert seen in (complete, complete[:1], [])
+
+
+@pytest.mark.parametrize(
+    "observe",
+    [lambda past: past.search(b"alice", 9), lambda past: [*past.newest_events_in_category(EventCategory.FAILURES)]],
+)
+@pytest.mark.parametrize(
+    "remove", [lambda past: past.delete_older_than(9, 9), lambda past: [*past.erase(b"alice@x", 9)]]
+)
+def test_event_removed_while_being_read_is_complete_or_absent(observe, remove):
+    def make() -> _HistoryMemory:
+        past = CallAndRegistrationHistory.create(None, MIN_FILE_BYTES)
+        for number in (0, 1):
+            past.add(HistoryEvent(EventKind.CALL, number, b"alice@x", code=403 + number))
+        return _HistoryMemory(past.log.segments[0].arena)
+
+    complete = observe(make().open())
+    assert len(complete) == 2
+    for _, seen, _ in interleavings(make, lambda x: observe(x.open()), lambda x: remove(x.open()), 9):
+        assert seen in (complete, complete[:1], [])
+
+
+class _HistoryMemory:
+    def __init__(self, arena: Any) -> None:
+        self.arena = arena
+
+    @classmethod
+    def from_shared_memory(cls, arena: Any) -> _HistoryMemory:
+        return cls(arena)
+
+    def open(self) -> CallAndRegistrationHistory:
+        return CallAndRegistrationHistory(EventLog([LogSegment(self.arena, 1)]))
 
 
 def test_one_of_two_concurrent_replacements_wins_and_the_table_is_valid(tmp_path, monkeypatch):

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.billing.call_detail import decode_utf8_for_json
-from proxy.shm.history import CallAndRegistrationHistory, HistoryEvent
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from proxy.shm.history import HistoryEvent
+from workers.tables.history_files import open_history
 
 if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
 
+_MAX_EVENTS_PER_CALL: Final = 100
+_CURSOR_PATTERN: Final = re.compile(r"[0-9]{0,18}")
 
-def _open(process_context: ChildProcessContext) -> CallAndRegistrationHistory:
-    path = process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
-    return (
-        CallAndRegistrationHistory.open_shared(str(path))
-        if path.exists()
-        else CallAndRegistrationHistory.create(None, 0)
-    )
+
+def make_account_key(account: str) -> bytes:
+    """Return an account as the history and the dialog table select by it: user@domain, or @domain for a tenant."""
+    name, _, domain = account.rpartition("@")
+    return f"{name}@{domain.lower()}".encode(errors="replace")
 
 
 def list_account_events(
@@ -27,23 +28,24 @@ def list_account_events(
 ) -> tuple[list[HistoryEvent], str | None]:
     """Return a page of an account's events, newest first, and the cursor of the next page or None.
 
+    A call has its place by its end, and repeated events by the first of them.
+
     Args:
-        since_ms: Leave out what happened before this Unix time, such as the events of a number's last owner.
-        before: The cursor from the previous page, or "" for the first one. A malformed one raises ValueError.
+        since_ms: Leave out what began before this Unix time, such as the events of a number's last owner.
+        before: The cursor from this node's previous page, or "" for the first one. A malformed one raises ValueError.
+        limit: The most events on a page, at least 1.
     """
-    start = int(before or 0)
-    events = (
-        event
-        for event in reversed([*_open(process_context).events()])
-        if event.at_ms >= since_ms and any(account in (x, x.rpartition("@")[2]) for x in list_accounts(event))
-    )
-    page = [*islice(events, start, start + limit + 1)]
-    return page[:limit], str(start + limit) if len(page) > limit else None
+    if not _CURSOR_PATTERN.fullmatch(before) or limit < 1:
+        raise ValueError("the cursor or the limit is invalid")
+    history = open_history(process_context.config)
+    found = [*islice(history.events_of_account(make_account_key(account), since_ms, int(before or 0)), limit + 1)]
+    return [event for _, event in found[:limit]], str(found[limit - 1][0]) if len(found) > limit else None
 
 
 def list_call_events(process_context: ChildProcessContext, call_id: str) -> list[HistoryEvent]:
     """Return the events with a Call-ID, newest first. The sender chooses that, so they may be several tenants'."""
-    return [x for x in _open(process_context).search(call_id.encode(), 100) if x.call_id == call_id.encode()]
+    events = open_history(process_context.config).events_of_call(call_id.encode(errors="replace"))
+    return [*islice(events, _MAX_EVENTS_PER_CALL)]
 
 
 def list_accounts(event: HistoryEvent) -> set[str]:

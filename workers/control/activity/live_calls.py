@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from heapq import nlargest
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.billing.account import extract_user_at_host
+from proxy.dialog.billing.call_accounts import read_parties, select_live_calls
 from proxy.dialog.billing.call_detail import decode_utf8_for_json
-from proxy.dialog.encoding.layout import FLAG_RECORDER_LEG
 from proxy.dialog.encoding.optional_fields import CALLED_USER_FIELD, EMERGENCY_FIELD
 from proxy.dialog.view import DialogView
 from proxy.shm.batch_scan import iter_batches
+from workers.control.activity.events import make_account_key
 
 if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext
+
+_RECORDS_PER_BATCH: Final = 200
 
 
 class LiveCall(NamedTuple):
@@ -36,35 +38,43 @@ def list_live_calls(
     process_context: ChildProcessContext, account: str = "", limit: int = 50
 ) -> tuple[list[LiveCall], int]:
     """Return the newest calls of a user's AoR or a tenant's domain, and their total number. "" selects all calls."""
-    views = [call for call in _iter_calls(process_context) if call.mentions(account.encode())]
-    if account:
-        views = [x for x in views if any(account in (y, y.rpartition("@")[2]) for y in _describe_call(x).accounts)]
-    newest = nlargest(limit, views, key=lambda call: call.created_ms)
-    return [*map(_describe_call, newest)], len(views)
+    account_key, total = make_account_key(account) if account else b"", 0
+    newest: list[tuple[int, bytes, bytes]] = []
+    for rows in _scan_dialogs(process_context):
+        calls = select_live_calls(rows, account_key)
+        total += len(calls)
+        # Only the newest are kept, because the records of all calls would take many megabytes.
+        newest += [call for call in calls if call[0] >= newest[limit - 1][0]] if len(newest) >= limit > 0 else calls
+        newest.sort(reverse=True)
+        del newest[limit:]
+    return [_describe_call(DialogView(key, record)) for _, key, record in newest], total
 
 
 def find_live_call(process_context: ChildProcessContext, call_id: str) -> LiveCall | None:
-    """Return the call with a Call-ID, or None."""
-    return next((_describe_call(x) for x in _iter_calls(process_context) if x.call_id == call_id.encode()), None)
+    """Return the call with a Call-ID, or None. Of several, as in a transfer, it is the oldest."""
+    prefix = call_id.encode(errors="replace") + b"\0"
+    rows = [row for batch in _scan_dialogs(process_context) for row in batch if row[0].startswith(prefix)]
+    calls = select_live_calls(rows, b"")
+    return _describe_call(DialogView(*min(calls)[1:])) if calls else None
 
 
-def _iter_calls(process_context: ChildProcessContext) -> Iterator[DialogView]:
+def _scan_dialogs(process_context: ChildProcessContext) -> Iterator[list[tuple[bytes, bytes]]]:
     table = process_context.tables.dialogs
-    for batch in () if table is None else iter_batches(table.scan, 1_000):
-        views = (DialogView(key, record) for key, record in batch)
-        yield from (call for call in views if call.is_live and not call.has_flag(FLAG_RECORDER_LEG))
+    return iter(()) if table is None else iter_batches(table.scan, _RECORDS_PER_BATCH)
 
 
 def _describe_call(call: DialogView) -> LiveCall:
-    callee = call.get(CALLED_USER_FIELD)
+    callees, transferors, is_withheld = read_parties(call)
+    gateway = b"" if call.get(CALLED_USER_FIELD) else call.gateways_tried.rpartition(b" ")[2]
     return LiveCall(
         decode_utf8_for_json(call.did),
         decode_utf8_for_json(call.call_id),
         decode_utf8_for_json(call.account or extract_user_at_host(call.from_uri)),
-        decode_utf8_for_json(callee or extract_user_at_host(call.to_uri)),
-        frozenset(map(decode_utf8_for_json, filter(None, (call.account, callee, call.forwarded_by)))),
+        decode_utf8_for_json(callees[0] if callees else extract_user_at_host(call.to_uri)),
+        frozenset(decode_utf8_for_json(user) for user in (call.account, *callees, *transferors) if user),
         call.created_ms // 1_000,
         call.answered_ms // 1_000,
-        "" if callee else decode_utf8_for_json(call.gateways_tried.rpartition(b" ")[2]),
+        decode_utf8_for_json(gateway),
         call.get(EMERGENCY_FIELD),
+        is_withheld,
     )

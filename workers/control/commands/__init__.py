@@ -26,7 +26,7 @@ from workers.control.commands.command import (
     invoke_command,
 )
 from workers.control.commands.core import ConnectionCommands, CoreCommands
-from workers.control.commands.declaration import Scope, command, get_declaration, is_command
+from workers.control.commands.declaration import ISSUE_TIME_PARAMETER, Scope, command, get_declaration, is_command
 from workers.control.commands.dialog import DialogCommands
 from workers.control.commands.gateway_quality import GatewayQualityCommands
 from workers.control.commands.gateways import GatewayCommands
@@ -51,6 +51,7 @@ from workers.runtime.change_log_notices import submit_edits
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.peer_commands import PeerRequest
 from workers.settings.config_warnings import describe_policy
+from workers.system.clocks import wall_ms
 
 COMMAND_GROUPS: Final[tuple[type[CommandGroup], ...]] = (
     CoreCommands,
@@ -146,6 +147,8 @@ class CommandRegistry(CommandGroup):
             if not (operator.may_change_server or declaration.is_for_support):
                 raise CommandError(FORBIDDEN, f"The account {operator.name} may change customers, but not the server")
             key = declaration.build_lasting_key(*change)
+            if declaration.lacks_issue_time(change[1]):
+                params = {**change[1], ISSUE_TIME_PARAMETER: wall_ms()}
             tag = str(change[1].get("tag", "")) if declaration.scope == Scope.ACTIVE_NODE else ""
             request = PeerRequest(change[0], params, operator.name_for_peers, False, key, declaration.ends, tag)
             call = partial(self.call, name, params)

@@ -12,6 +12,8 @@ from workers.runtime.internal_messages import InternalMessage
 
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
+ISSUE_TIME_PARAMETER: Final = "before_ms"  # of a lasting command; by default the Unix time at which it was issued
+
 # The help for parameters that mean the same in several commands.
 _COMMON_PARAMETERS: Final = {
     "aor": "The address of record, as user@domain, as a URI, or as a user of the first local domain.",
@@ -71,6 +73,11 @@ class Declaration:
         if self.lasts_per is None and not self.ends:
             return ""
         return " ".join([name, *(str(arguments.get(parameter)) for parameter in self.lasts_per or ())])
+
+    def lacks_issue_time(self, arguments: Mapping[str, object]) -> bool:
+        """Return True if a lasting command needs `ISSUE_TIME_PARAMETER`, because a returning node runs it later."""
+        has_parameter = self.lasts_per is not None and ISSUE_TIME_PARAMETER in self.parameters
+        return has_parameter and bool(arguments) and not arguments.get(ISSUE_TIME_PARAMETER)
 
     def hide_secrets(self, arguments: Mapping[str, object]) -> dict[str, object]:
         """Return the command's arguments as they may be logged."""

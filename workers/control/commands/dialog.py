@@ -180,10 +180,12 @@ class DialogCommands(DialogCommandBase):
     )
     def dlg_find(self, about: str) -> dict[str, Any]:
         """Find dialogs by AoR, number, IP address or Call-ID."""
-        search_bytes, dialogs = about.strip().encode(), []
-        for dialog in self._iter_dialogs():
+        search_bytes, dialogs, tracker = about.strip().encode(), [], self._require_dialog_tracker()
+        text = normalize_search_term(search_bytes)
+        for key, payload in self._scan_records(tracker.store.table):
             # a cheap prefilter that rules out most dialogs
-            if dialog.mentions(normalize_search_term(search_bytes)):
+            dialog = tracker.get_dialog(key) if text in key or text in payload else None
+            if dialog is not None and dialog.is_live:
                 record = dialog.record()
                 if build_call_history_entry(record).matches_search(search_bytes):
                     dialogs.append(_format_dialog(record) | {"account": bytes_to_json_safe_str(dialog.account)})

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final
@@ -12,12 +14,15 @@ import orjson
 
 from proxy.constants import SIP_PORT
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
-from proxy.errors import ShmError
 from proxy.limits import causes
 from proxy.numbers.home import Home
 from proxy.registrar.binding import Binding
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
+from proxy.registrar.reachable_users import is_flow_open, split_by_reachability
+from proxy.registrar.record import binding_count, count_bindings_without_tombstones
+from proxy.shm.batch_scan import iter_batches
 from proxy.shm.event_ring import normalize_search_term
+from proxy.shm.flows import FlowTables
 from proxy.shm.history import (
     MAX_EVENTS_TO_CHECK_FOR_DUPLICATES,
     UNREGISTRATION_EVENT_KINDS,
@@ -26,10 +31,17 @@ from proxy.shm.history import (
     EventKind,
     HistoryEvent,
 )
-from proxy.sip.address import parse_hostport_with_uri_params
 from proxy.sip.uri import parse_uri
-from workers.control.commands.command import NOT_FOUND, CommandError, bytes_to_json_safe_str
-from workers.control.commands.declaration import command
+from workers.control.activity.account_search import find_owners
+from workers.control.activity.events import make_account_key
+from workers.control.commands.command import (
+    INVALID_PARAMS,
+    NOT_FOUND,
+    RECORDS_PER_TABLE_SCAN_BATCH,
+    CommandError,
+    bytes_to_json_safe_str,
+)
+from workers.control.commands.declaration import Scope, command
 from workers.control.commands.gateways import GatewayTableCommands
 from workers.control.commands.location import decode_bindings_without_tombstones
 from workers.control.event_text import (
@@ -45,6 +57,7 @@ from workers.control.number_matching import (
     matches_phone_number,
     normalize_phone_number,
 )
+from workers.runtime.history_erasure import erase_account
 from workers.runtime.phone_states import (
     PHONE_STATE_OFFLINE,
     PHONE_STATE_ORDER,
@@ -53,9 +66,12 @@ from workers.runtime.phone_states import (
     PHONE_STATE_REJECTED,
     PHONE_STATE_WRONG_PASSWORD,
 )
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from workers.system.clocks import wall_ms
+from workers.tables.history_files import open_history
+from workers.tables.runtime_dir import RELEASED_HISTORY_FILE
 
 MAX_LISTED_EVENTS: Final = 1_000
+_ACCOUNT_PATTERN: Final = re.compile(r"(?:\S{1,64}@)?[\w.:\[\]-]{1,64}")
 _DEFAULT_EVENT_COUNT: Final = 50
 # how many recent events are scanned for phones that are not registered
 _MAX_EVENTS_SCANNED_FOR_PHONE_LIST: Final = 20_000
@@ -72,14 +88,13 @@ OUTPUT_NAME_BY_EVENT_FIELD: Final = {
 class HistoryCommands(GatewayTableCommands):
     """Management commands that show the event history of phones and calls.
 
-    These commands only read the history. Another of the server's processes, `timekeeper`, writes
-    it.
+    Another of the server's processes, `timekeeper`, writes the history.
     """
 
     @command(
         changes=False,
         parameters={
-            "about": "An AoR, a number, an IP address, a Call-ID, a gateway or a node.",
+            "about": "An AoR, an extension, a number, an IP address, a Call-ID, a gateway or a node.",
             "count": "The maximum number of events, up to 1,000.",
             "full": "Also return the fields of each event, for programs.",
         },
@@ -112,6 +127,13 @@ class HistoryCommands(GatewayTableCommands):
             "duration_ms": "With full: the duration of a call or a ban.",
             "transferred_by": "With full: the transferor.",
             "node": "With full: the node.",
+            "caller_account": "With full: the local user who has called.",
+            "callee_account": "With full: the local user whom the call was for.",
+            "other_accounts": "With full: the other local users who were called, or forwarded or transferred the call.",
+            "billed_to": "With full: the user who pays.",
+            "cost": "With full: the cost, as in CDRs.",
+            "forwards": "With full: the forwards, as in CDRs.",
+            "is_withheld": "With full: whether the caller has withheld its number.",
         },
     )
     def history(self, about: str, count: int = _DEFAULT_EVENT_COUNT, full: bool = False) -> dict[str, Any]:
@@ -138,6 +160,28 @@ class HistoryCommands(GatewayTableCommands):
         if len(names) > 1:
             result["perhaps"] = [bytes_to_json_safe_str(name) for name in names]
         return result
+
+    @command(
+        changes=True,
+        scope=Scope.EVERY_NODE,
+        lasts_per=("account",),
+        parameters={
+            "account": "A user as user@domain, or a tenant's domain.",
+            "before_ms": "Erase only what began up to this Unix time in milliseconds; by default now.",
+        },
+        fields={"events": "The number of events that this node has overwritten."},
+    )
+    def history_erase(self, account: str, before_ms: int = 0) -> dict[str, int]:
+        """Overwrite an account's events and stored SIP messages. Other users keep their calls with it, unnamed."""
+        if not _ACCOUNT_PATTERN.fullmatch(account := account.removeprefix("sip:")) or before_ms < 0:
+            raise CommandError(INVALID_PARAMS, "Invalid params: expected user@domain or a domain, and a Unix time")
+        context, key = self._process_context, make_account_key(account)
+        before_ms = min(before_ms, wall_ms()) or wall_ms()
+        (context.config.node.runtime_dir / RELEASED_HISTORY_FILE).unlink(missing_ok=True)
+        count = erase_account(context, key, before_ms)
+        if context.config.control.history_hours:
+            context.log.add_to_event_history(HistoryEvent(EventKind.ERASURE, before_ms, key))
+        return {"events": count}
 
     def _is_part_of_term(self, about: str, count: int) -> bool:
         """Return True if what looks like a count is the end of an unquoted search term, as in `030 555100`."""
@@ -170,17 +214,29 @@ class HistoryCommands(GatewayTableCommands):
         """List phones by state: "wrong password", "rejected" (for another cause), "gone" (unreachable or
         unregistered), "asleep" (reachable by push) or "there" (online). `about` filters by part of the AoR.
         """
-        aor_filter, rows = about.strip().lower().encode(), []
-        listed_aors = set()
-        for key, payload in self._scan_records(self._process_context.tables.location):
-            if bindings := decode_bindings_without_tombstones(payload):
-                listed_aors.add(key)
-                if aor_filter in key.lower():
-                    rows.append(self._format_phone(key, bindings))
-        rows += [row for row in self._unregistered_phones(listed_aors) if aor_filter in row["phone"].lower().encode()]
-        rows.sort(key=lambda row: (PHONE_STATE_ORDER.index(row["state"]), row["phone"]))
+        aor_filter, location = about.strip().lower().encode(), self._process_context.tables.location
+        online: list[bytes] = []
+        rows = [*self._unregistered_phones(aor_filter)]
+        for records in iter_batches(location.scan, RECORDS_PER_TABLE_SCAN_BATCH):
+            matching = [record for record in records if aor_filter in record[0].lower()] if aor_filter else records
+            aors, others = split_by_reachability(matching, self._flow_tables)
+            online += aors
+            rows += self._format_phones(others)
+            self._process_context.heartbeat()
         counts = {state: sum(row["state"] == state for row in rows) for state in PHONE_STATE_ORDER}
+        counts[PHONE_STATE_REACHABLE] += len(online)
+        rows += self._format_phones((aor, location.read(aor) or b"") for aor in heapq.nsmallest(max(1, count), online))
+        rows.sort(key=lambda row: (PHONE_STATE_ORDER.index(row["state"]), row["phone"]))
         return {**counts, "Phones": rows[: max(1, count)]}
+
+    @property
+    def _flow_tables(self) -> FlowTables | None:
+        streams = self._process_context.stream_tables
+        return None if streams is None else streams.flow_tables
+
+    def _format_phones(self, records: Iterable[tuple[bytes, bytes]]) -> list[dict[str, str]]:
+        decoded = ((aor, decode_bindings_without_tombstones(record)) for aor, record in records)
+        return [self._format_phone(aor, bindings) for aor, bindings in decoded if bindings]
 
     def _format_phone(self, key: bytes, bindings: list[Binding]) -> dict[str, str]:
         """Format a registered AoR as a row of `phone_list`.
@@ -201,36 +257,39 @@ class HistoryCommands(GatewayTableCommands):
         }
 
     def _binding_state(self, binding: Binding) -> str:
-        streams = self._process_context.stream_tables
-        address = parse_hostport_with_uri_params(binding.received)
-        flow = address.flow if address is not None else 0
-        is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
-        if is_open and not binding.is_unresponsive:
+        if is_flow_open(binding.received, self._flow_tables) and not binding.is_unresponsive:
             return PHONE_STATE_REACHABLE
         return PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.optional_fields else PHONE_STATE_OFFLINE
 
-    def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
-        """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
+    def _unregistered_phones(self, aor_filter: bytes) -> Iterator[dict[str, str]]:
+        """Yield a `phone_list` row for each AoR with this text that is in the event history but is not registered.
 
-        `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
-        most recent loss of registration or failed attempt.
+        A row describes the AoR's most recent loss of registration or failed attempt.
         """
         history, last_event_by_aor = self.open_event_history(), dict[bytes, HistoryEvent]()
-        for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
-            for event in islice(history.newest_events_in_category(thread), _MAX_EVENTS_SCANNED_FOR_PHONE_LIST):
-                if _phone_state_after(event):
-                    previous = last_event_by_aor.get(event.user)
-                    if previous is None or previous.last_occurrence_ms < event.last_occurrence_ms:
-                        last_event_by_aor[event.user] = event
+        location = self._process_context.tables.location
+
+        def is_wanted(aor: bytes) -> bool:
+            if aor_filter not in aor.lower():
+                return False
+            record = location.read(aor)
+            return record is None or count_bindings_without_tombstones(record, max(binding_count(record), 0)) == 0
+
+        for category in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
+            for event in history.registration_events(category, is_wanted, _MAX_EVENTS_SCANNED_FOR_PHONE_LIST):
+                previous = last_event_by_aor.get(event.user)
+                if _phone_state_after(event) and (
+                    not previous or previous.last_occurrence_ms < event.last_occurrence_ms
+                ):
+                    last_event_by_aor[event.user] = event
         for aor, event in last_event_by_aor.items():
-            if aor not in registered_aors:
-                yield {
-                    "phone": bytes_to_json_safe_str(aor),
-                    "state": _phone_state_after(event),
-                    "since": format_clock_time(event.last_occurrence_ms // 1_000),
-                    "from": bytes_to_json_safe_str(event.source),
-                    "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
-                }
+            yield {
+                "phone": bytes_to_json_safe_str(aor),
+                "state": _phone_state_after(event),
+                "since": format_clock_time(event.last_occurrence_ms // 1_000),
+                "from": bytes_to_json_safe_str(event.source),
+                "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
+            }
 
     def find_events(self, history: CallAndRegistrationHistory, term: bytes, count: int) -> dict[HistoryEvent, bytes]:
         """Return the newest events for a search term, each with the notation of the term that it has.
@@ -247,8 +306,12 @@ class HistoryCommands(GatewayTableCommands):
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""
         history, text = self.open_event_history(), search_term.strip()
+        if self.find_gateway(text):
+            return [text.encode()]
+        if owners := find_owners(self._process_context, text):
+            return [owner.encode() for owner in owners]
         digits = normalize_phone_number(text, Home(self._process_context.config.service.country))
-        if not digits or self.find_gateway(text) or (history.search(text.encode(), 1) and text[0] != "0"):
+        if not digits or (history.search(text.encode(), 1) and text[0] != "0"):
             return [text.encode()] if text else []
         names = [
             key for key, payload in self._registrations_matching(digits) if decode_bindings_without_tombstones(payload)
@@ -262,31 +325,20 @@ class HistoryCommands(GatewayTableCommands):
         return [text.encode()] if len(names) != 1 and history.search(text.encode(), 1) else names
 
     def _registrations_matching(self, digits: str) -> Iterator[tuple[bytes, bytes]]:
-        for key, payload in self._scan_records(self._process_context.tables.location):
-            if matches_phone_number(key, digits):
-                yield key, payload
+        suffix = digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode()
+        for records in iter_batches(self._process_context.tables.location.scan, RECORDS_PER_TABLE_SCAN_BATCH):
+            yield from [row for row in records if suffix in row[0] and matches_phone_number(row[0], digits)]
+            self._process_context.heartbeat()
 
     def open_event_history(self) -> CallAndRegistrationHistory:
-        """Open the event history, or return an empty one if it is disabled or unreadable."""
-        try:
-            return self._open_history()
-        except CommandError:
-            return CallAndRegistrationHistory.create(None, 0)
+        """Open the event history, which is empty if it is disabled."""
+        return open_history(self._process_context.config)
 
     def _open_history(self) -> CallAndRegistrationHistory:
-        """Open the event history file, or return an empty history if there is no file yet.
-
-        Raise CommandError if the history is disabled or unreadable.
-        """
+        """Open the event history. Raise CommandError if it is disabled."""
         if self._process_context.config.control.history_hours == 0:
             raise CommandError(NOT_FOUND, "The history is disabled: [control] history_hours is 0")
-        path = self._process_context.config.node.runtime_dir / EVENT_HISTORY_FILE
-        if not path.exists():  # the server has just started for the first time
-            return CallAndRegistrationHistory.create(None, 0)
-        try:
-            return CallAndRegistrationHistory.open_shared(str(path))
-        except ShmError as error:
-            raise CommandError(NOT_FOUND, f"The history cannot be read: {error}") from None
+        return self.open_event_history()
 
 
 def _select_best_matches(names: list[bytes], digits: str) -> list[bytes]:
@@ -338,7 +390,7 @@ def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEv
 
     earlier_events = (
         event
-        for event in islice(history.events_for_user(call.callee_aor), MAX_LISTED_EVENTS)
+        for event in islice(history.events_for_user(call.callee_account or call.callee_aor), MAX_LISTED_EVENTS)
         if event.kind not in (EventKind.CALL, EventKind.REFUSED, EventKind.ABANDONED) and event.at_ms <= call.at_ms
     )
     # A slightly older event may have recurred after the newest one.
@@ -359,9 +411,10 @@ def _format_timestamp_ms(at_ms: int) -> str:
 
 def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     """Return an event's raw fields for machine-readable output."""
-    fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in [*event._asdict().items()][:23]}
+    fields = {OUTPUT_NAME_BY_EVENT_FIELD.get(name, name): value for name, value in event._asdict().items()}
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
-    for name in ("failed_attempts", "media"):
+    fields["other_accounts"] = [*map(bytes_to_json_safe_str, event.other_accounts.splitlines())]
+    for name in ("failed_attempts", "media", "forwards"):
         with suppress(orjson.JSONDecodeError):
             fields[name] = orjson.loads(fields[name] or b"null")
     return {n: bytes_to_json_safe_str(item) if isinstance(item, bytes) else item for n, item in fields.items()}

@@ -40,6 +40,7 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import (
     CALLED_NUMBER_FIELD,
+    CALLEES_FIELD,
     CALLER_REASON_FIELD,
     FAILED_ATTEMPTS_FIELD,
     FAILURE_RESPONSE_FIELD,
@@ -134,6 +135,11 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
             # the number is unknown until a 2xx shows which branch has answered
             dialog.queue_optional_field_for_next_write(CALLED_NUMBER_FIELD, EMPTY_BYTES)
     dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, encode_invoice_numbers(fork.forwarding))
+    for branch in fork.branches:
+        if branch.target.aor:
+            if not dialog.get_optional_field(CALLEES_FIELD):  # the policy has not named the callee
+                dialog.queue_optional_field_for_next_write(CALLEES_FIELD, branch.target.aor)
+            break
     for branch in fork.branches:
         if branch.target.remote_binding is not None:
             _store_remote_phones(dialog, fork)

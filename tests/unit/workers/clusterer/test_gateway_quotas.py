@@ -34,7 +34,7 @@ from proxy.shm.gateway_table import (
     STATE_CHANGED_AT_FIELD,
     GatewayTable,
 )
-from proxy.shm.history import CallAndRegistrationHistory, EventKind
+from proxy.shm.history import EventKind
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.shared_byte_string import SharedByteString
 from proxy.shm.shared_cluster_state import SharedClusterState
@@ -58,7 +58,7 @@ from workers.settings.gateways import GatewaySetSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.storage.mirror import unix_time_to_record_version
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from workers.tables.history_files import open_history
 from workers.timekeeper import gateways as module
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter
@@ -354,9 +354,7 @@ def test_gateway_state_change_is_recorded_in_history_once(context, berlin):
     for down in (True, False):
         berlin.find(down)
         berlin.tick(), berlin.tick()
-    match = CallAndRegistrationHistory.open_shared(str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)).search(
-        b"north", 9
-    )
+    match = open_history(context.config).search(b"north", 9)
     assert [(history_event.kind, history_event.at_ms, history_event.phrase) for history_event in match] == [
         (EventKind.GATEWAY_UP, WALL, b""),
         (EventKind.GATEWAY_DOWN, WALL, b"no answer"),

@@ -17,11 +17,13 @@ from proxy.registrar.binding import Binding, encode_bindings
 from proxy.registrar.expire import BindingExpiryCutoffs, expiry_cutoffs_without_cluster
 from proxy.registrar.layout import PUSH_TOKEN_FIELD
 from proxy.registrar.tombstones import make_binding_tombstone
-from proxy.shm.event_file import MIN_FILE_BYTES
+from proxy.shm.event_file import MIN_FILE_BYTES, EventRingFile
+from proxy.shm.event_ring import EventRing
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from proxy.shm.history_codec import add_answered_call_to_history, split_events
 from tests.support.calls.dialog_views import view_of
+from tests.support.workers.changed_settings import with_setting
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
 from workers.control.event_text import (
@@ -30,11 +32,12 @@ from workers.control.event_text import (
     format_event_sentence,
     format_rejection_sentence,
 )
+from workers.control.node_warnings import short_history_warnings
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.metric_samples import load_metric_samples
-from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_FILE
+from workers.tables.history_files import find_history_limit, open_history
+from workers.tables.runtime_dir import DAILY_STATS_FILE, EVENT_HISTORY_DIRECTORY, RELEASED_HISTORY_FILE
 from workers.tables.streams import StreamListenersAndQueues
-from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.history import EventHistoryWriter, build_events_for_expired_bindings
 from workers.timekeeper.process import TableSweeper
 
@@ -239,7 +242,7 @@ def test_transferor_history_shows_transfer_result(timekeeper, context):
     expected = f"transferred {ALICE.decode()} to {BOB.decode()}: the callee responded 486"
     for subject in ("4930333", "+4930333@example.com", "030 333"):
         assert history_texts(context, subject) == [expected]
-    assert not history_texts(context, "203.0.113.8")  # an event is indexed under four names at most
+    assert len(history_texts(context, "203.0.113.8")) == 1
 
 
 def test_an_ended_call_is_counted_once_however_long_it_stays(timekeeper, context):
@@ -312,15 +315,22 @@ def test_time_on_another_day_includes_date():
     assert len(format_clock_time(int(time.time()))) == len("12:00")
 
 
-def test_history_file_size_is_configured_or_automatic(context):
-    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
-    for expected, size in ((0, MIN_FILE_BYTES), (3 << 20, 3 << 20)):
-        control = context.config.control.model_copy(update={"history_bytes": expected})
-        context.config = context.config.model_copy(update={"control": control})
-        timekeeper = EventHistoryWriter(context)
-        timekeeper.tick(0.0, NOW * 1_000)
-        assert path.stat().st_size == size
-        timekeeper.close()
+def test_default_limit_holds_a_day_of_the_dialog_capacity(context):
+    config = with_setting(context.config, "dialog", "enabled", True)
+    config = with_setting(config, "dialog", "capacity", 9_000)  # 50 calls of three minutes a second
+    assert 50 * 86_400 * 500 < find_history_limit(config) < 50 * 86_400 * 550
+    assert find_history_limit(with_setting(config, "control", "history_bytes", 3 << 20)) == 3 << 20
+
+
+def test_warning_says_that_the_history_holds_less_than_its_hours(context):
+    context.config = with_setting(context.config, "control", "history_bytes", MIN_FILE_BYTES)
+    timekeeper, warnings = EventHistoryWriter(context), []
+    timekeeper.tick(0.0, NOW * 1_000)
+    for number in range(4_000):
+        timekeeper.record_event(CALL._replace(code=200, call_id=b"c%d" % number, details=bytes(200)))
+        if number in (2_000, 3_999):
+            warnings.append(len([*short_history_warnings(context, NOW + 3_600)]))
+    assert (warnings, [*short_history_warnings(context, NOW + 86_400)]) == ([0, 1], [])
 
 
 def test_events_expire_after_history_hours(context):
@@ -335,31 +345,43 @@ def test_events_expire_after_history_hours(context):
     assert not history_texts(context, "c1@x")
 
 
-def test_resized_history_file_keeps_events(context, timekeeper, lines):
+def test_ring_of_the_last_release_is_taken_over_once_and_stays_for_a_rollback(context):
+    path = context.config.node.runtime_dir / RELEASED_HISTORY_FILE
+    events = [HistoryEvent(EventKind.REFUSED, NOW * 1_000, ALICE, code=401), CALL._replace(code=200, reason=b"BYE")]
+    for count, event in enumerate(events, 1):  # the second is written after a rollback
+        ring = (
+            EventRing.create(str(path), MIN_FILE_BYTES)
+            if count == 1
+            else EventRingFile.open_exclusive(str(path)).ring_buffer
+        )
+        ring.append(event.encode(), 0, 0, 0, 0)
+        timekeeper = EventHistoryWriter(context)
+        timekeeper.tick(0.0, NOW * 1_000)  # the old timekeeper still runs
+        assert len([*open_history(context.config).events()]) == count - 1
+        ring.arena.close()
+        timekeeper.tick(5.0, NOW * 1_000)
+        assert open_history(context.config).search(ALICE, 9)[::-1] == events[:count]
+        if count == 1:
+            timekeeper.close()
+    assert path.exists()
+    timekeeper.tick(606.0, NOW * 1_000)
+    assert not path.exists()
+
+
+def test_damaged_ring_of_the_last_release_is_dropped(context, lines):
+    (path := context.config.node.runtime_dir / RELEASED_HISTORY_FILE).write_bytes(b"no history")
+    timekeeper = EventHistoryWriter(context)
+    timekeeper.tick(0.0, NOW * 1_000)
     timekeeper.record_event(CALL)
-    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
-    timekeeper.close()
-    path.with_suffix(".new").write_bytes(b"of one that died in the midst of this")
-    larger = open_event_file(CallAndRegistrationHistory, path, 2 << 20, pytest.fail)
-    assert larger.file_size_bytes == 2 << 20 == path.stat().st_size
-    assert CallAndRegistrationHistory.open_shared(str(path)).search(ALICE, 9) == [
-        CALL._replace(node=context.config.node.id)
-    ]
-    larger.close()
-    path.write_bytes(b"no history")
-    errors = []
-    open_event_file(CallAndRegistrationHistory, path, 2 << 20, lambda *fields, **more: errors.append(more)).close()
-    assert errors[0]["kept_as"].read_bytes() == b"no history"
-    path.write_bytes(b"nor this")
-    EventHistoryWriter(context).tick(0.0, NOW * 1_000)
-    assert ("error" in lines[-1].lower(), "kept_as=" in lines[-1]) == (True, True)
+    assert ("damaged" in lines[-1], path.exists(), len(history_texts(context, "c1@x"))) == (True, False, 1)
 
 
 def test_zero_history_hours_disables_history(context):
     control = context.config.control.model_copy(update={"history_hours": 0})
     context.config = context.config.model_copy(update={"control": control})
-    path = context.config.node.runtime_dir / EVENT_HISTORY_FILE
-    path.write_bytes(b"of before")
+    path = context.config.node.runtime_dir / EVENT_HISTORY_DIRECTORY
+    path.mkdir()
+    (path / "1.segment").write_bytes(b"of before")
     timekeeper = EventHistoryWriter(context)
     (context.log.add_to_event_history(CALL), context.log.add_to_event_history(CALL._replace(code=503, occurrences=3)))
     timekeeper.tick(0.0, NOW * 1_000)
@@ -383,12 +405,14 @@ def test_fast_path_for_answered_calls_stores_same_event(host):
         encode_call_event(view_of(record), 7),
     )
     # repeated after a crash before the dialog was removed
-    assert [add_answered_call_to_history(history.ring_buffer, body) for _ in range(2)] == [True, False]
+    assert [add_answered_call_to_history(history.log, body) for _ in range(2)] == [True, False]
     for subject in (b"4930111", BOB, host, b"C1@x", b"c1"):
         assert history.search(subject, 9) == [build_call_history_entry(record)._replace(node=7)]
 
 
-def test_flood_of_invented_names_evicts_no_real_events(context, timekeeper):
+def test_flood_of_invented_names_evicts_no_real_events(context):
+    context.config = with_setting(context.config, "control", "history_bytes", MIN_FILE_BYTES)
+    timekeeper = EventHistoryWriter(context)
     timekeeper.tick(1e6, NOW * 1_000)  # idle days do not increase the budget for rejections
     wrong = HistoryEvent(EventKind.REFUSED, CALL.at_ms, b"dave@x", code=401)
     for number in range(2_000):  # successful calls and repeats use none of the budget
@@ -403,6 +427,9 @@ def test_flood_of_invented_names_evicts_no_real_events(context, timekeeper):
     assert len(history_texts(context, "4930111")) == 3
     assert history_texts(context, "7") != []
     assert history_texts(context, "19999") == []
+    timekeeper.record_event(CALL._replace(code=486, call_id=b"customer", caller_account=ALICE))
+    timekeeper.record_event(wrong._replace(user=b"erik@x", callee_account=b"erik@x"))
+    assert (len(history_texts(context, "customer")), len(history_texts(context, "erik"))) == (1, 1)
     timekeeper.tick(1e6 + 600, NOW * 1_000)  # ten minutes' worth of budget is available again
     late = [CALL._replace(user=b"late%d@x" % number, code=403) for number in range(30)]
     for event in late:

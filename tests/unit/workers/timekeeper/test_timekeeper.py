@@ -22,7 +22,7 @@ from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm import rate_limit_admin
 from proxy.shm.gateway_table import IS_DOWN_FIELD, STATE_CHANGED_AT_FIELD
-from proxy.shm.history import CallAndRegistrationHistory, EventKind
+from proxy.shm.history import EventKind
 from proxy.shm.layout import FILE_SPECIFIC_HEADER_OFFSET
 from proxy.shm.rate_limit_table import REQUEST_ADMITTED, REQUEST_REJECTED
 from proxy.shm.script_records import SharedKeyValueStore
@@ -40,7 +40,7 @@ from workers.settings.storage import StorageSettings
 from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import format_proc_net_address, read_proc_file, sum_udp_receive_queue_bytes
 from workers.system.memory import MIN_PEAK_TRANSACTIONS_FOR_TRIM, MemoryTrimmer
-from workers.tables.runtime_dir import EVENT_HISTORY_FILE
+from workers.tables.history_files import open_history
 from workers.timekeeper import process
 from workers.timekeeper.load import (
     SOCKET_QUEUE_SAMPLE_INTERVAL_S,
@@ -138,12 +138,7 @@ def test_loop_runs_each_second_or_more_often_when_needed(context, monkeypatch, r
     assert pause_ms == 200 if is_often else 500_000 < pause_ms <= 601_000
     assert [key for key, _ in context.tables.location.scan(0, 100)[0]] == [b"live@x"]
     assert context.tables.process_table.counter_total(counters.LOCATION_TABLE_PEAK_BYTES) > 0
-    kinds = [
-        event.kind
-        for event in CallAndRegistrationHistory.open_shared(
-            str(context.config.node.runtime_dir / EVENT_HISTORY_FILE)
-        ).events()
-    ]
+    kinds = [event.kind for event in open_history(context.config).events()]
     assert kinds == [EventKind.GATEWAY_DOWN] * (reason is a_gateway) + [EventKind.EXPIRED]
 
 

@@ -113,7 +113,7 @@ def test_full_ring_drops_copies_without_blocking(context):
 def test_worker_follows_current_traces(context):
     """A call that matched earlier is still traced after another trace is added."""
     traces, seen = context.tables.traces, []
-    worker: Any = SimpleNamespace(internal_message_handlers={})
+    worker: Any = SimpleNamespace(internal_message_handlers={}, features={})
     traffic = TrafficStats(context.tables.process_table.counters(3))
     worker.server_identity = SimpleNamespace(listeners=[SERVER])
     follower = SipTraceController(context, worker, traffic)
