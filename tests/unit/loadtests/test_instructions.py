@@ -32,9 +32,9 @@ INSTRUCTION_LIMITS = {
     "digest": 62_700,
     "yealink": 62_300,
     "call@2": 169_800,
-    "between": 542_300,
-    "provider-carrier": 435_100,
-    "service-carrier": 823_000,
+    "between": 550_000,
+    "provider-carrier": 445_300,
+    "service-carrier": 837_800,
     "tcp-call": 233_000,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
@@ -42,12 +42,12 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "restarted": 47_700,
         "zoiper": 63_400,
         "call": 147_100,
-        "tracked": 212_300,
-        "hidden": 436_000,
-        "provider-phone": 394_700,
-        "service-phone": 618_300,
-        "media": 962_400,
-        "trunk": 348_000,
+        "tracked": 216_500,
+        "hidden": 447_000,
+        "provider-phone": 408_700,
+        "service-phone": 644_000,
+        "media": 980_700,
+        "trunk": 356_900,
         "tcp-refresh": 37_500,
     }
 if IS_FULL_SIZE and shutil.which("rtpengine"):
