@@ -32,7 +32,7 @@ def describe_remains(config: Config, now_ms: int, root: Path = Path("/")) -> lis
         *_describe_databases(config, now),
         f"The server's tables in {config.node.runtime_dir} keep ended registrations, calls and spending totals until "
         "their space is reused.",
-        "Other users' settings, such as a forward, may still have the user's number.",
+        "Other users' settings, such as a forward, and their entries in the change log may still have the number.",
     ]
 
 

@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from proxy.dialog.encoding.optional_fields import CALLED_USER_FIELD
-from proxy.errors import CorruptRecord
+from proxy.errors import CorruptRecord, TableFull
+from proxy.limits.bounds import MAX_AOR_BYTES
 from workers.control.commands.command import CommandError, bytes_to_json_safe_str
 from workers.control.commands.dialog_base import DialogCommandBase
 from workers.control.commands.gateways import GatewayCommands
@@ -41,7 +42,7 @@ class CommandChange:
         self._name = name
         self._arguments = arguments
         self._secret = secret
-        self._accounts = self._find_accounts()
+        self._accounts = [account[:MAX_AOR_BYTES] for account in self._find_accounts()]
         self._before = self._read_states()
 
     def list_edits(self) -> list[Edit]:
@@ -49,7 +50,7 @@ class CommandChange:
         if self._name == _ERASING_COMMAND:  # the entry must not bring the name back
             return [Edit(self._name, "", "command", account) for account in self._accounts]
         parameters: FieldChanges = {
-            name: None if name == self._secret else (None, value)
+            name: None if name == self._secret else (None, value if isinstance(value, list) else str(value))
             for name, value in self._arguments.items()
             if value not in ("", None)
         }
@@ -88,7 +89,7 @@ class CommandChange:
 
     def _read_states(self) -> StateByAccount:
         """Return the values that the command may change, as far as they are worth an old and a new one."""
-        with suppress(CommandError):
+        with suppress(CommandError, TableFull):
             if self._name == "spending_reset" and self._accounts:
                 return {self._accounts[0]: {"spent": self._call("spending_show", self._accounts)["spent"]}}
             if self._name in vars(GatewayCommands):
