@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+import json
+import shutil
+import sqlite3
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
@@ -185,3 +188,38 @@ def test_both_nodes_have_all_entries_after_one_was_down(pair, tmp_path):
     assert f'new="{{\\"settings.forward_always\\":\\"{OUTSIDE}\\"}}"' in pair.active.log
     wait_for(lambda: read_log(pair.active, limit=5_000) == read_log(pair.standby, limit=5_000))
     assert pair.api.request("GET", f"users/{bob}").body["created_at"] == entries[0]["at_ms"]
+
+
+def test_erasure_reaches_a_node_that_was_down_and_one_that_is_restored(pair, tmp_path):
+    aor, words = "zebulon@example.com", (b"zebulon", b"Quartermaine", b"13125550177")
+
+    def find_traces():
+        files = [file for node in pair.nodes for file in node.database.parent.glob(f"{node.database.name}*")]
+        return [(file.name, word) for file in files for word in words if word in file.read_bytes()]
+
+    put(pair, f"users/{aor}", password=PASSWORD, display_name="Quartermaine", number="+13125550177")
+    with Phone("zebulon", (pair.active.host, pair.active.port)) as phone:
+        assert phone.send_request_with_digest_auth("REGISTER", "", Credentials("zebulon", PASSWORD)).status == 200
+    wait_for(lambda: all(node.ctl("history", about=aor)["events"] for node in pair.nodes))
+    await_actions(pair, ["add user", "add alias"], account=aor)
+    pair.standby.stop()
+    with (
+        closing(sqlite3.connect(pair.standby.database)) as source,
+        closing(sqlite3.connect(tmp_path / "old.db")) as old,
+    ):
+        source.backup(old)
+    report = json.loads(run(pair.active, "user", "remove", aor, "--erase", "--json"))
+    assert any("cdr.jsonl" in sentence for sentence in report["remains"])
+    assert pair.active.ctl("history", about=aor)["events"] == []
+    for is_restored in (False, True):
+        if is_restored:
+            pair.standby.stop()
+            for file in pair.standby.database.parent.glob("2.db-*"):
+                file.unlink()
+            shutil.copy(tmp_path / "old.db", pair.standby.database)
+        pair.standby.start()
+        wait_for(lambda: "zebulon" not in run(pair.standby, "user", "list"))
+        if not is_restored:
+            wait_for(lambda: not find_traces())
+            wait_for(lambda: not any(node.ctl("history", about=aor)["events"] for node in pair.nodes))
+    assert {each["id"] for node in pair.nodes for each in read_log(node, account=aor)} == {""}

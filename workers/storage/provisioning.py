@@ -397,6 +397,7 @@ class ProvisioningSyncThread:
             self._row_replication_state.clear_record_errors()
             self.has_caught_up_with_peer, self._last_error = True, ""
             self._sync_pass_by_peer.pop(node, None)
+            self._sync_backoff_by_peer.pop(node, None)  # a restore may bring the same difference back
             self.copies_routes_until = 0.0
             self._next_sync_pass_at = 0.0
         elif (current := self._sync_pass_by_peer.get(node)) is not None:
@@ -424,6 +425,9 @@ class ProvisioningSyncThread:
             self.copies_routes_until = time.monotonic() + _MAX_ROUTE_COPY_S
         if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
+        for tombstones in self._row_replication_state.restore_erased_keys(response.records):
+            message = encode_database_sync_response(self._table_names_hash, tombstones, WRITTEN_ROWS)
+            self._post_to_main_loop((node, message))
         if not response.next_bucket_index:
             self.copies_routes_until = 0.0
         if current is None or response.next_bucket_index:

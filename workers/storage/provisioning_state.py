@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial, reduce
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -538,14 +539,16 @@ class ProvisioningSyncState:
                 record.table, record_id, record.version, record.checksum
             ):
                 records_by_table[record.table].append(record)
-        self._restore_erased_keys(response.records)
         for name, records in records_by_table.items():
             for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
                 self._apply_records(self.provisioned_tables_by_name[name], response, chunk)
         return self._pop_changed_keys()
 
-    def _restore_erased_keys(self, records: Sequence[ProvisionedRecord]) -> None:
-        """Put the keys back into the tombstones of erased users whom a peer still has, as after a restore."""
+    def restore_erased_keys(self, records: Sequence[ProvisionedRecord]) -> Iterator[DatabaseSyncResponse]:
+        """Put the keys back into the tombstones of erased users whom a peer still has, as after a restore.
+
+        Yield the messages with these tombstones, because the peer has just found nothing to fetch, and so will wait.
+        """
         keys = {}
         for record in records:
             if record.rows and record.table in _TABLES_WITH_ERASURES:
@@ -555,13 +558,16 @@ class ProvisioningSyncState:
                     keys[record_id] = orjson.dumps(record.key).decode()
         columns = _replication_state_columns
 
-        def restore(connection: Connection, record_ids: Sequence[int]) -> None:
-            erased = select(columns.id).where(columns.id.in_(record_ids), columns.row_key == ERASED_RECORD_KEY)
-            for each in connection.scalars(erased).all():
+        def restore(connection: Connection, record_ids: Sequence[int]) -> list[ProvisionedRecord]:
+            query = select(columns.id).where(columns.id.in_(record_ids), columns.row_key == ERASED_RECORD_KEY)
+            erased = connection.scalars(query).all()
+            for each in erased:
                 connection.execute(update(_replication_state_table).where(columns.id == each), {"row_key": keys[each]})
+            return [*chain(*self._read_records(connection, columns.id.in_(erased)).values())]
 
         for chunk in split_into_write_chunks([*keys]):
-            self.writable_database.run_in_transaction(partial(restore, record_ids=chunk))
+            if tombstones := self.writable_database.run_in_transaction(partial(restore, record_ids=chunk)):
+                yield self._build_response(tombstones, 0)
 
     def _apply_records(
         self, table: ReplicatedSqlTable, response: DatabaseSyncResponse, records: Sequence[ProvisionedRecord]
