@@ -45,23 +45,32 @@ _AUTH_HEADER_PATTERN: Final = re.compile(
 # push notification token
 _PUSH_TOKEN_PATTERN: Final = re.compile(rb"(;pn-(?:prid|tok)=)[^;>\s]+", re.IGNORECASE)
 # SDP lines with SRTP keys (RFC 4568, RFC 4567, RFC 8866 §5.12) or an ICE password
-_MEDIA_KEY_PATTERN: Final = re.compile(rb"(\n(?i:a=(?:crypto:(?:\d+ \w+ )?|key-mgmt:|ice-pwd:)|k=))([^\r\n]*)")
+_MEDIA_KEY_PATTERN: Final = re.compile(
+    rb"(\n[aAkK]=(?:(?<=[kK]=)|(?i:crypto:(?:\d+ \w+ )?|key-mgmt:|ice-pwd:)))([^\r\n]*)"
+)
 
 
 def redact_media_keys(data: bytes) -> bytes:
     """Return the message without the keys in its SDP. Its length stays, so that Content-Length remains right."""
-    start = max(0, data.find(b"\n\r\n")) if b"\n\n" not in data else 0  # the body is faster to search
-    return data[:start] + _MEDIA_KEY_PATTERN.sub(lambda match: match[1] + b"X" * len(match[2]), data[start:])
+    first_key = _MEDIA_KEY_PATTERN.search(data)  # faster than a substitution that finds nothing
+    return data if first_key is None else _MEDIA_KEY_PATTERN.sub(_mask_media_key, data)
+
+
+def _mask_media_key(match: re.Match[bytes]) -> bytes:
+    return match[1] + b"X" * len(match[2])
 
 
 def redact_secrets(data: bytes) -> bytes:
     """Return the message with its digest credentials and push tokens redacted."""
-    data = _PUSH_TOKEN_PATTERN.sub(rb"\1left-out", data)
     lines = b"\n" + data.lower()
-    if b"auth" not in lines:
+    if lines.find(b";pn-") >= 0:
+        data = _PUSH_TOKEN_PATTERN.sub(rb"\1left-out", data)
+        lines = b"\n" + data.lower()
+    first_mention = lines.find(b"auth")
+    if first_mention < 0:
         return data
     pieces, offset = [], 0
-    for match in _AUTH_HEADER_PATTERN.finditer(lines):
+    for match in _AUTH_HEADER_PATTERN.finditer(lines, lines.rfind(b"\n", 0, first_mention)):
         pieces += [data[offset : match.end(1) - 1], b" left out\r"]
         offset = match.end() - 1
     return b"".join((*pieces, data[offset:]))

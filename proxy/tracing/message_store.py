@@ -34,8 +34,10 @@ class TracedMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message for storage."""
-        texts = (self.source, self.destination, self.call_id[:MAX_CALL_ID_BYTES], self.data[:MAX_MESSAGE_BYTES])
-        return b"".join((_MESSAGE_RECORD_HEADER_STRUCT.pack(self.timestamp_us, *map(len, texts)), *texts))
+        at_us, source, destination, call_id, data = self
+        call_id, data = call_id[:MAX_CALL_ID_BYTES], data[:MAX_MESSAGE_BYTES]
+        header = _MESSAGE_RECORD_HEADER_STRUCT.pack(at_us, len(source), len(destination), len(call_id), len(data))
+        return b"".join((header, source, destination, call_id, data))
 
     @classmethod
     def decode(cls, body: bytes) -> Self:

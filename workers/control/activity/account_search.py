@@ -20,7 +20,7 @@ def find_owners(process_context: ChildProcessContext, term: str) -> list[str]:
     if records is None:
         return []
     name, _, domain = term.removeprefix("sip:").partition("@")
-    local_domains = _list_local_domains(process_context)
+    local_domains = list_local_domains(process_context)
     domains = [domain.lower()] if domain else local_domains
     number = parse_number(name, Home(process_context.config.service.country), from_carrier=True)
     spellings = [name, *((number.e164, number.e164[1:]) if number and number.e164 else ())]
@@ -42,7 +42,8 @@ def _read_owners(records: DirectoryRecords, name: str, domains: list[str]) -> di
     return owners
 
 
-def _list_local_domains(process_context: ChildProcessContext) -> list[str]:
+def list_local_domains(process_context: ChildProcessContext) -> list[str]:
+    """Return the configured domains, the default first, and those of the `domain` table."""
     config, tables = process_context.config, process_context.tables.access_control_tables
     domains = [*(config.node.domains or (config.listen.udp[0].host,))]
     if tables is not None:

@@ -17,6 +17,7 @@ from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, R
 from proxy.limits import causes
 from proxy.numbers.home import Home
 from proxy.registrar.binding import Binding
+from proxy.registrar.domains import is_ip_address
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
 from proxy.registrar.reachable_users import is_flow_open, split_by_reachability
 from proxy.registrar.record import binding_count, count_bindings_without_tombstones
@@ -32,7 +33,7 @@ from proxy.shm.history import (
     HistoryEvent,
 )
 from proxy.sip.uri import parse_uri
-from workers.control.activity.account_search import find_owners
+from workers.control.activity.account_search import find_owners, list_local_domains
 from workers.control.activity.events import make_account_key
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -297,11 +298,28 @@ class HistoryCommands(GatewayTableCommands):
         A gateway's include the calls to it and from its address.
         """
         found = {event: each for each in (*list_dialled_forms(term), term) for event in history.search(each, count)}
+        found |= dict.fromkeys(self._find_unverified_events(history, term, count), term)
         if (gateway := self.find_gateway(bytes_to_json_safe_str(term))) is not None:
             uri = parse_uri(gateway.uri.encode())
             found |= dict.fromkeys(history.calls_to_gateway(term, count), term)
             found |= dict.fromkeys(history.search(b"%b:%d" % (uri.host, uri.port or SIP_PORT), count), term)
         return dict(sorted(found.items(), key=lambda item: -item[0].last_occurrence_ms)[:count])
+
+    def _find_unverified_events(
+        self, history: CallAndRegistrationHistory, aor: bytes, count: int
+    ) -> list[HistoryEvent]:
+        """Return the events without an account that have a user's name, as from a phone with a wrong domain."""
+        if b"@" not in aor or not find_owners(self._process_context, bytes_to_json_safe_str(aor)):
+            return []
+        name = normalize_search_term(aor)
+        local_domains = {domain.encode() for domain in list_local_domains(self._process_context)}
+        return [
+            event
+            for event in history.search(name, count)
+            if not event.accounts
+            and normalize_search_term(event.user) == name
+            and ((host := event.user.rpartition(b"@")[2]) not in local_domains or is_ip_address(host))
+        ]
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and phone numbers that match an operator's search term; there may be none or several."""

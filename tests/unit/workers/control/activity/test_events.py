@@ -83,9 +83,11 @@ def test_history_command_finds_the_same_events_by_each_name_of_a_user(context, w
 
     store(USER_RECORD, "100", ""), store(ALIAS_RECORD, "21", ANN), store(ALIAS_RECORD, "+4930555100", ANN)
     writer.record_event(call(1)), writer.record_event(HistoryEvent(EventKind.REGISTERED, NOW_MS, ANN.encode()))
+    for host in (b"typo.example", b"example.com"):  # the second is another tenant's
+        writer.record_event(HistoryEvent(EventKind.REFUSED, NOW_MS, b"100@" + host, code=403))
     history = CommandRegistry(context).call
     expected = history("history", [ANN])
-    assert len(expected["events"]) == 2
+    assert len(expected["events"]) == 3
     for term in (
         "100",
         "21",
