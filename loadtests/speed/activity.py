@@ -2,7 +2,7 @@
 
     python -m loadtests.speed.activity [--events 4320000] [--phones 100000] [--calls 20000]
 
-The default history is that of a day with 50 calls per second, and takes 2.5 GB of disk. A tenth of the users are in one
+The default history is that of a day with 50 calls per second, and takes 1.7 GB of disk. A tenth of the users are in one
 tenant. The files are in the page cache. The exit status is 1 if a query that a page needs takes over 100 ms.
 """
 
