@@ -1,5 +1,6 @@
 """The names that `import sipherd` offers to a policy."""
 
+from proxy.api.public.callee_state import CalleeState
 from proxy.api.public.decorators import (
     every,
     on_branch,
@@ -48,6 +49,7 @@ __all__ = [
     "AddressRow",
     "Branch",
     "Budget",
+    "CalleeState",
     "Dialog",
     "Event",
     "Gateway",

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from datetime import UTC
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
 import sipherd
+
+if TYPE_CHECKING:
+    from sipherd.service.user_settings import UserSettings
 
 PROFILE: Final = "caller"  # counts the calls to carriers by payer
 EMERGENCY_PROFILE: Final = "emergency_caller"
 TABLE: Final = "spent"  # the server's spending totals, and who has called an emergency number
 _TELEVOTING: Final = "+49137"  # shared-cost for the library, but each call is charged like a premium one
 _UK_SERVICE_NUMBERS: Final = "+4484"  # premium for the library, but ordinary businesses have them
+_ORDINARY_CLASSES: Final = frozenset(("national", "mobile", "international", "toll_free", "shared_cost"))
 
 
 class ServiceBase:
@@ -22,17 +26,11 @@ class ServiceBase:
         self.settings = settings
         self.home = settings.home
         self.zone = settings.zone or UTC
-        self._premium_prefixes = (_TELEVOTING, *settings.premium)
         self._exists_by_gateway_set: dict[str, bool] = {}
 
     def read_number(self, dialled: str, home: sipherd.Home, from_carrier: bool) -> sipherd.Number | None:
         """Return the public number or the short code that was dialled; None if it is neither."""
-        number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
-        if number is not None and number.digits.startswith(self._premium_prefixes):
-            return number._replace(classes=number.classes | {"premium"}, is_free=False)
-        if number is not None and number.digits.startswith(_UK_SERVICE_NUMBERS):
-            return number._replace(classes=number.classes - {"premium"} | {"shared_cost"})
-        return number
+        return read_number(self.settings, dialled, home, from_carrier)
 
     def has_gateways(self, request: sipherd.Request, name: str) -> bool:
         """Return True if the configuration has the section `[gateways.NAME]`."""
@@ -43,6 +41,25 @@ class ServiceBase:
             except ValueError:
                 self._exists_by_gateway_set[name] = False
         return self._exists_by_gateway_set[name]
+
+
+def read_number(
+    provider: sipherd.ServiceSettings, dialled: str, home: sipherd.Home, from_carrier: bool
+) -> sipherd.Number | None:
+    """Return what `sipherd.parse_number` does, with the provider's and our corrections to the premium numbers."""
+    number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
+    if number is not None and number.digits.startswith((_TELEVOTING, *provider.premium)):
+        return number._replace(classes=number.classes | {"premium"}, is_free=False)
+    if number is not None and number.digits.startswith(_UK_SERVICE_NUMBERS):
+        return number._replace(classes=number.classes - {"premium"} | {"shared_cost"})
+    return number
+
+
+def is_barred(settings: UserSettings, number: sipherd.Number) -> bool:
+    """Return True if one of a number's classes is barred, or is expensive and not allowed by name."""
+    if not number.classes.isdisjoint(settings.barred):
+        return True
+    return number.is_expensive and not (number.classes - _ORDINARY_CLASSES).issubset(settings.allowed)
 
 
 def build_uri(aor: str) -> str:
@@ -57,7 +74,7 @@ async def find_colleague(request: sipherd.Request, user: sipherd.User, name: str
     return found if found is not None and found.domain == user.domain else None
 
 
-def read_target(user: sipherd.User, setting: str) -> str:
+def read_target(user: sipherd.User | sipherd.CalleeState, setting: str) -> str:
     """Return the number or the colleague in a setting, or "". A tenant's setting may name the user who inherits it."""
     name, _, domain = str(getattr(user.settings, setting)).partition("@")
     return name if name != user.name and domain.lower() in ("", user.domain) else ""

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import sipherd
-from sipherd.service.base import PROFILE
+from sipherd.service.base import PROFILE, is_barred
 from sipherd.service.spending import Spending
-from sipherd.service.user_settings import UserSettings
-
-_ORDINARY_CLASSES: Final = frozenset(("national", "mobile", "international", "toll_free", "shared_cost"))
 
 
 class OutgoingCalls(Spending):
@@ -37,10 +32,7 @@ class OutgoingCalls(Spending):
 
     def is_barred(self, payer: sipherd.User, number: sipherd.Number) -> bool:
         """Return True if one of a number's classes is barred, or is expensive and not allowed by name."""
-        settings: UserSettings = payer.settings
-        if not number.classes.isdisjoint(settings.barred):
-            return True
-        return number.is_expensive and not (number.classes - _ORDINARY_CLASSES).issubset(settings.allowed)
+        return is_barred(payer.settings, number)
 
     def select_carriers(
         self, request: sipherd.Request, payer: sipherd.User, number: sipherd.Number

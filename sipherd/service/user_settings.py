@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from copy import copy
 from difflib import get_close_matches
 from typing import Annotated, Any, ClassVar, Final, Literal, Self
 from zoneinfo import ZoneInfo
@@ -19,6 +21,7 @@ from pydantic import (
 )
 
 import sipherd
+from sipherd.service.description import describe_incoming_call
 from sipherd.service.opening_hours import ALL_DAY, DAYS, Day, expand_days, parse_hours
 
 LONGEST_BARE_EXTENSION: Final = 6  # a longer one needs its domain, because it may be a damaged public number
@@ -26,7 +29,19 @@ _E164: Final = re.compile(r"\+[1-9][0-9]{7,14}")
 # A bare word is more likely a mistake, such as "off".
 _COLLEAGUE: Final = re.compile(rf"[0-9]{{1,{LONGEST_BARE_EXTENSION}}}|[^@\s]+@[\w.-]+")
 _BLOCKED_CALLER: Final = re.compile(r"\+[1-9][0-9]{0,14}\*?")
-_PHONE_NUMBER: Final = Field(json_schema_extra={"format": "phone-number"})
+_PHONE_NUMBER: Final = {"format": "phone-number"}
+_FORWARDING: Final = {"x-group": "Forwarding", "x-self-service": True}
+_TARGET: Final = _FORWARDING | _PHONE_NUMBER
+_INCOMING: Final = {"x-group": "Incoming calls", "x-self-service": True}
+_HOURS: Final = {"x-group": "Opening hours", "x-self-service": True}
+_GROUP: Final = {"x-group": "Ring group", "x-self-service": True, "x-only-for": "user"}
+_OUTGOING: Final = {"x-group": "Outgoing calls", "x-self-service": True}
+_LIMITS: Final = {"x-group": "Limits"}
+
+
+def _declare(default: Any, title: str, hints: Mapping[str, Any], description: str | None = None, **limits: Any) -> Any:
+    """Return a setting's field, with the texts and the annotations from which the console builds its form."""
+    return Field(default, title=title, description=description, json_schema_extra=dict(hints), **limits)
 
 
 def _validate_hours(text: str) -> str:
@@ -58,32 +73,48 @@ class UserSettings(BaseModel, frozen=True):
 
     provider: ClassVar[sipherd.ServiceSettings]
 
-    forward_always: Annotated[str, _PHONE_NUMBER] = ""
-    forward_busy: Annotated[str, _PHONE_NUMBER] = ""
-    forward_no_answer: Annotated[str, _PHONE_NUMBER] = ""
-    forward_unreachable: Annotated[str, _PHONE_NUMBER] = ""
-    forward_closed: Annotated[str, _PHONE_NUMBER] = ""
-    mobile: Annotated[str, _PHONE_NUMBER] = ""
-    ring_seconds: int = Field(25, ge=5, le=120)
-    voicemail: bool = True
-    do_not_disturb: bool = False
-    reject_anonymous: bool = False
-    blocked_callers: Annotated[tuple[str, ...], _PHONE_NUMBER] = ()
-    open_days: Annotated[tuple[Day, ...], BeforeValidator(_expand_day_ranges)] = DAYS
-    open_hours: Annotated[str, AfterValidator(_validate_hours)] = ALL_DAY
-    time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = ""
-    members: tuple[Annotated[str, AfterValidator(_validate_member)], ...] = Field((), max_length=30)
-    hunt: bool = False
-    withhold_number: bool = False
-    barred: tuple[sipherd.NumberClass, ...] = ()
-    allowed: tuple[Literal["premium", "satellite", "personal", "unknown"], ...] = ()
-    call_limit: int = Field(2, ge=0)
-    calls_per_second: int = Field(0, ge=0)
-    number_format: Literal["", "plus", "digits", "national"] = ""
-    daily_cents: int = Field(2000, ge=0)
-    tenant_daily_cents: int | None = Field(None, ge=0)
-    max_cents_per_minute: int | None = Field(None, ge=0)
-    location: str = ""
+    forward_always: str = _declare("", "Forward all calls to", _TARGET, "A number in any notation, or an extension.")
+    forward_busy: str = _declare("", "Forward if busy to", _TARGET)
+    forward_no_answer: str = _declare("", "Forward if not answered to", _TARGET)
+    forward_unreachable: str = _declare("", "Forward if offline to", _TARGET)
+    mobile: str = _declare("", "Also ring", _TARGET, "A mobile that rings together with the phones.")
+    ring_seconds: int = _declare(25, "Seconds of ringing", _FORWARDING, "Before a forward or voicemail.", ge=5, le=120)
+    voicemail: bool = _declare(True, "Voicemail", _INCOMING, "Takes the calls that are not answered or forwarded.")
+    do_not_disturb: bool = _declare(False, "Do not disturb", _INCOMING, "No phone rings.")
+    reject_anonymous: bool = _declare(False, "Reject withheld numbers", _INCOMING)
+    blocked_callers: tuple[str, ...] = _declare(
+        (), "Blocked callers", _INCOMING | _PHONE_NUMBER, "Numbers, or prefixes such as +1876*, separated by commas."
+    )
+    open_days: Annotated[tuple[Day, ...], BeforeValidator(_expand_day_ranges)] = _declare(DAYS, "Open days", _HOURS)
+    open_hours: Annotated[str, AfterValidator(_validate_hours)] = _declare(
+        ALL_DAY, "Open hours", _HOURS, "Such as 08:00-18:00, or mon-fri 09:00-17:00, sat 09:00-13:00."
+    )
+    time_zone: Annotated[str, AfterValidator(_validate_time_zone)] = _declare(
+        "", "Time zone", _HOURS, "Such as America/Chicago. By default the provider's."
+    )
+    forward_closed: str = _declare("", "Forward while closed to", _HOURS | _PHONE_NUMBER)
+    members: tuple[Annotated[str, AfterValidator(_validate_member)], ...] = _declare(
+        (), "Members", _GROUP, "The extensions that ring for this one, separated by commas.", max_length=30
+    )
+    hunt: bool = _declare(False, "Ring the members in turn", _GROUP)
+    withhold_number: bool = _declare(False, "Withhold the number", _OUTGOING, "Emergency centres still get it.")
+    barred: tuple[sipherd.NumberClass, ...] = _declare((), "Barred numbers", _OUTGOING)
+    number_format: Literal["", "plus", "digits", "national"] = _declare(
+        "", "Number format", _OUTGOING, "How a PBX gets numbers. With digits, it may also dial without +."
+    )
+    location: str = _declare("", "Emergency location", _OUTGOING, "One that the provider has defined.")
+    allowed: tuple[Literal["premium", "satellite", "personal", "unknown"], ...] = _declare(
+        (), "Allowed expensive numbers", _LIMITS
+    )
+    call_limit: int = _declare(2, "Concurrent calls", _LIMITS, "To carriers.", ge=0)
+    calls_per_second: int = _declare(0, "Calls per second", _LIMITS, "0 is no limit.", ge=0)
+    daily_cents: int = _declare(2000, "Daily cap per user, in cents", _LIMITS, ge=0)
+    tenant_daily_cents: int | None = _declare(
+        None, "Daily cap of the tenant, in cents", _LIMITS | {"x-only-for": "tenant"}, "All users share it.", ge=0
+    )
+    max_cents_per_minute: int | None = _declare(
+        None, "Highest price per minute, in cents", _LIMITS, "By default 100, or the price of an allowed class.", ge=0
+    )
 
     @field_validator(
         "forward_always", "forward_busy", "forward_no_answer", "forward_unreachable", "forward_closed", "mobile"
@@ -128,6 +159,10 @@ class UserSettings(BaseModel, frozen=True):
         """True if the user is closed at some time of the week."""
         return self.open_hours != ALL_DAY or self.open_days != DAYS
 
+    def describe_incoming_call(self, callee: sipherd.CalleeState) -> str:
+        """Return the sentence in which the console says what happens to a call now, and why."""
+        return describe_incoming_call(callee)
+
 
 def configure_model(model: type[UserSettings], provider: sipherd.ServiceSettings) -> type[UserSettings]:
     """Return a model that validates by the provider's settings, and has the provider's defaults."""
@@ -143,7 +178,9 @@ def configure_model(model: type[UserSettings], provider: sipherd.ServiceSettings
         first = error.errors()[0]
         key = ".".join(["defaults", *map(str, first["loc"][:1])])
         raise sipherd.ServiceSettingError(key, f"is invalid: {first['msg'].removeprefix('Value error, ')}") from None
-    fields: dict[str, Any] = {
-        name: (model.model_fields[name].rebuild_annotation(), getattr(defaults, name)) for name in provider.defaults
-    }
+    fields: dict[str, Any] = {}
+    for name in provider.defaults:
+        field = copy(model.model_fields[name])
+        field.default, field.default_factory = getattr(defaults, name), None
+        fields[name] = field.annotation, field
     return create_model(model.__name__, __base__=configured, **fields) if fields else configured

@@ -89,10 +89,19 @@ def build_domain_condition(column: ColumnElement[str]) -> ColumnElement[bool]:
     return or_(*(_CaseInsensitiveLike(column, bindparam(name, type_=String())) for name in domain_patterns("")))
 
 
+def build_substring_condition(column: ColumnElement[str], text: str) -> ColumnElement[bool]:
+    """Return an SQL condition that a column contains a text, ignoring the case of ASCII letters at least."""
+    return _CaseInsensitiveLike(column, f"%{_escape_like(text)}%")
+
+
+def _escape_like(text: str) -> str:
+    return re.sub(r"([%_/])", r"/\1", text)
+
+
 @lru_cache(1_024)
 def domain_patterns(name: str) -> dict[str, str]:
     """Return the LIKE patterns for a domain, by the name of their SQL parameter."""
-    escaped = re.sub(r"([%_/])", r"/\1", name)
+    escaped = _escape_like(name)
     return {"domain": escaped, "dotted_domain": escaped + "."}
 
 

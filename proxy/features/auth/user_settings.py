@@ -24,7 +24,7 @@ SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the n
 SECRET_MARK: Final = "secret:"
 _ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
 _INHERITED_MARK: Final = " (set for the tenant)"
-_PHONE_NUMBER: Final = {"format": "phone-number"}  # the `json_schema_extra` of a field with such numbers
+_PHONE_NUMBER_FORMAT: Final = "phone-number"  # in the `json_schema_extra` of a field with such numbers
 _NATIONAL_NUMBER: Final = re.compile(r"(?:[-. ()/]*[0-9]){7,}")
 
 SettingValues = dict[str, Any]  # JSON values by field name
@@ -130,7 +130,11 @@ class SettingsSchema:
                 raise TypeError(f"the setting {name} must not have an alias")
         self.model = model
         self.field_names = model.model_fields.keys()
-        self._number_fields = {name for name, x in model.model_fields.items() if x.json_schema_extra == _PHONE_NUMBER}
+        self._number_fields = {
+            name
+            for name, field in model.model_fields.items()
+            if isinstance(extra := field.json_schema_extra, dict) and extra.get("format") == _PHONE_NUMBER_FORMAT
+        }
         defaults = model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
         is_shareable = _is_immutable(defaults) and not any(each.default_factory for each in model.model_fields.values())
         self._shared_defaults = defaults if is_shareable else None
