@@ -51,6 +51,7 @@ nav:
       - A provider with two nodes: provider.md
       - The telephone service: service.md
       - Spending caps and fraud alerts: spending.md
+      - The console: console.md
       - Everyday tasks: everyday-tasks.md
       - Installation: install.md
       - Docker, Podman and Kubernetes: containers.md

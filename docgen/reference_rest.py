@@ -10,7 +10,7 @@ from workers.control.api.openapi import ERROR_DESCRIPTIONS, JsonObject, build_do
 from workers.provisioning.resources import API_RESOURCES_BY_NAME
 
 INTRODUCTION = """\
-This page lists every operation and schema in the OpenAPI document of the provisioning API.
+This page lists every operation and schema in the OpenAPI document of the REST API.
 [Provisioning](../provisioning.md) explains how to enable the API and how to use it. Every operation
 needs the header `Authorization: Bearer TOKEN`."""
 CONSTRAINTS = {
@@ -26,7 +26,7 @@ CONSTRAINTS = {
 
 def render_rest_api() -> str:
     """Render docs/reference/rest-api.md."""
-    document = build_document(API_RESOURCES_BY_NAME.values())
+    document = build_document(API_RESOURCES_BY_NAME.values(), {})
     blocks = [INTRODUCTION, "## Operations"]
     for path, item in document["paths"].items():
         for method, operation in item.items():
@@ -43,7 +43,9 @@ def render_rest_api() -> str:
 
 def _operation(operation: JsonObject, path_parameters: list[JsonObject]) -> Iterator[str]:
     """Yield the blocks that describe one operation."""
-    yield f"{operation['summary']}. The operation ID is `{operation['operationId']}`."
+    yield paragraph(
+        f"{operation.get('description', operation['summary'] + '.')} The operation ID is `{operation['operationId']}`."
+    )
     rows = (
         (f"`{each['name']}`", each["in"], _describe(each["schema"]), each["description"])
         for each in (*path_parameters, *operation.get("parameters", []))
@@ -99,5 +101,5 @@ def _type(schema: JsonObject) -> str:
     values = [schema.get("additionalProperties"), *schema.get("patternProperties", {}).values()]
     if described := [_describe(each) for each in values if isinstance(each, dict)]:
         return f"object with values of type {' or '.join(described)}"
-    kind = schema["type"]
+    kind = "file" if schema.get("format") == "binary" else schema.get("type", "any")
     return kind if isinstance(kind, str) else " or ".join(kind)

@@ -475,7 +475,8 @@ def test_no_process_imports_another():
 def test_cdr_queries_have_one_index_and_stay_out_of_the_processes_that_serve_calls():
     graph = import_graph()
     users = {name for name in graph if any(each.startswith("workers.cdrs.") for each in graph[name])}
-    allowed = ("sipherd.", "workers.archiver.", "workers.cdrs.", "workers.control.api.cdrs")
+    allowed = ("sipherd.", "workers.archiver.", "workers.cdrs.", "workers.control.operations.cdrs")
+    allowed += ("workers.control.console.pages.records",)
     assert [name for name in users if not name.startswith(allowed)] == []
     assert [name for name in users if "sqlite3" in imports_of_module(name) and "cdr" in name] == []
 

@@ -3,7 +3,7 @@
     python -m loadtests.speed.control_latency [--phones 100000] [--seconds 10] [--pages 20]
 
 One client repeatedly dumps all bindings, one scrapes the metrics twice per second, and 20 load a
-phone's status page every two seconds. The exit status is 1 if `/health` takes over 100 ms or a
+customer's page every two seconds. The exit status is 1 if `/health` takes over 100 ms or a
 phone's history over 50 ms.
 """
 
@@ -80,7 +80,10 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
         with ThreadPoolExecutor(args.pages + 3) as threads:
             dumps = threads.submit(repeat, control_port, 0.0, "POST", "/mi", _UL_DUMP_REQUEST)
             scrapes = threads.submit(repeat, metrics_port, 0.5, "GET", "/metrics")
-            pages = [threads.submit(repeat, control_port, 2.0, "GET", f"/?q=u{number}") for number in range(args.pages)]
+            pages = [
+                threads.submit(repeat, control_port, 2.0, "GET", f"/customers/u{number}@example.com")
+                for number in range(args.pages)
+            ]
             health = threads.submit(repeat, metrics_port, 0.01, "GET", "/health")
         health_ms = [item for item, _ in health.result()]
         page_ms = [item for page in pages for item, _ in page.result()]

@@ -43,7 +43,7 @@ WRONG_PASSWORD: Final = _declare(
 UNKNOWN_USER: Final = _declare(
     b"unknown_user",
     "unknown user",
-    "Compare the phone's authentication name and domain with `sipherd user list`, or add the user. "
+    "Compare the phone's authentication name and domain with the user's, or add the user. "
     "A phone that names this server by its IP address is looked up in the first domain: give it its own.",
 )
 MISSING_HASH: Final = _declare(
@@ -277,7 +277,7 @@ WRONG_TRANSPORT: Final = _declare(
 SUSPENDED_USER: Final = _declare(
     b"suspended_user",
     "the user is suspended",
-    "If the user may call again, run `sipherd user resume`.",
+    "If the user may call again, resume the user or the tenant.",
 )
 SHUTDOWN: Final = _declare(
     b"shutdown",
@@ -311,13 +311,13 @@ TOO_MANY_WRONG_PASSWORDS: Final = _declare(
 SPENDING_CAP: Final = _declare(
     b"spending_cap",
     "a spending cap was reached",
-    "If the customer has not made these calls, run `sipherd user suspend --end-calls` and change the password. "
-    "Otherwise raise `daily_cents` or `tenant_daily_cents`, or run `sipherd ctl spending_reset`.",
+    "If the customer has not made these calls, suspend the user, end the calls and change the password. "
+    "Otherwise raise `daily_cents` or `tenant_daily_cents`, or reset today's spending.",
 )
 PRICE_LIMIT: Final = _declare(
     b"price_limit",
     "every carrier's price is above the user's maximum",
-    "`sipherd explain` shows the prices. If the user may pay them, raise `max_cents_per_minute`.",
+    "If the user may pay more, raise `max_cents_per_minute`. `sipherd explain` shows the prices.",
 )
 _declare(
     b"barred_number",
@@ -327,6 +327,6 @@ _declare(
 _declare(
     b"invalid_number",
     "the dialled number is invalid or unassigned",
-    "`sipherd explain` shows how it was read. A number in `[service] numbers` needs a user.",
+    "Check the number, or give it to a user if it is one of yours. `sipherd explain` shows how it was read.",
 )
 _declare(b"blocked_caller", "the callee blocks this caller, or all anonymous ones")

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
-from proxy.errors import SipherdError
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, Subcommand, add_subcommand, declare_argument
 from sipherd.cli.table_arguments import TABLE_ARGUMENTS, read_table_file
 from sipherd.cli.user_subcommands import load_config_with_sql, send_if_running
-
-if TYPE_CHECKING:
-    from datetime import tzinfo
-    from decimal import Decimal
 
 RATE_SUBCOMMANDS: Final[list[Subcommand]] = []
 register_subcommand: Final = partial(add_subcommand, RATE_SUBCOMMANDS)
@@ -61,42 +56,22 @@ def db_import_rates(
     If any row is invalid or ambiguous, nothing changes.
     """
     from workers.provisioning.decks.commands import import_rates
-    from workers.provisioning.decks.options import DeckOptions
+    from workers.provisioning.decks.options import DeckOptions, parse_exchange_rate, parse_time_zone
 
-    if origin and not (origin.startswith("+") and origin[1:].isdecimal()):
-        raise SipherdError("--origin must be a number such as +12125550100")
     options = DeckOptions(
         scope=scope,
         country_code=country_code,
         joins_digits=join_digits,
         decimal_mark=decimal_mark,
         date_order=date_order,
-        time_zone=None if time_zone is None else _parse_time_zone(time_zone),
+        time_zone=None if time_zone is None else parse_time_zone(time_zone),
         effective=effective,
         increments=increments,
         origin=origin,
-        exchange_rate=None if exchange_rate is None else _parse_factor(exchange_rate),
+        exchange_rate=None if exchange_rate is None else parse_exchange_rate(exchange_rate),
         takes_highest_duplicate=highest_duplicate,
     )
     import_rates(load_config_with_sql(config), send_if_running, carrier, read_table_file(**table), options, dry_run)
-
-
-def _parse_time_zone(name: str) -> tzinfo:
-    from zoneinfo import ZoneInfo
-
-    try:
-        return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
-        raise SipherdError("--time-zone must be a name such as Europe/Berlin") from None
-
-
-def _parse_factor(text: str) -> Decimal:
-    import re
-    from decimal import Decimal
-
-    if not re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,12})?", text) or not Decimal(text):
-        raise SipherdError("--exchange-rate must be a positive number such as 0.92")
-    return Decimal(text)
 
 
 @register_subcommand("db rates", CONFIG_ARGUMENT)

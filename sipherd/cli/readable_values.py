@@ -36,7 +36,7 @@ def humanize_command_result(value: Any) -> Any:
 
 
 def label_phone_states(result: dict[str, Any]) -> dict[str, Any]:
-    """Return the result of `phone_list` with the names that the status page has for the states."""
+    """Return the result of `phone_list` with the names that the console has for the states."""
     phones = [row | {"state": PHONE_STATE_LABELS.get(row["state"], row["state"])} for row in result["Phones"]]
     return {PHONE_STATE_LABELS.get(name, name): value for name, value in result.items()} | {"Phones": phones}
 

@@ -48,7 +48,7 @@ def _describe_ringing(callee: sipherd.CalleeState) -> str:
 
 def _describe_group(group: sipherd.CalleeState) -> str:
     names = [
-        member.name
+        _name_member(member)
         for member in _list_members(group)
         if not member.settings.do_not_disturb and (member.phone_count or _has_mobile(member))
     ]
@@ -62,6 +62,13 @@ def _describe_group(group: sipherd.CalleeState) -> str:
         members = f"{', '.join(names[:-1])} and {names[-1]}"
         duration = f"in turn, {duration} each" if group.settings.hunt else f"at once {duration}"
     return f"Calls ring {members} {duration}, and then {_describe_diversion(group, 'forward_no_answer')}."
+
+
+def _name_member(member: sipherd.CalleeState) -> str:
+    names = [member.name] if member.phone_count else []
+    if _has_mobile(member):
+        names.append(f"the mobile {read_target(member, 'mobile')}")
+    return " with ".join(names)
 
 
 def _list_members(group: sipherd.CalleeState) -> list[sipherd.CalleeState]:

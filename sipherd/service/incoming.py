@@ -78,6 +78,8 @@ class IncomingCalls(Callers, Voicemail, EmergencyCalls):
 
     async def ring_group(self, request: sipherd.Request, group: sipherd.User, colleague: sipherd.User | None) -> str:
         """Ring the members of a group who are available, except the caller. The result is as for `ring`."""
+        if await group.is_suspended():
+            return "unavailable"
         members = [
             member
             for member in await list_members(request, group)

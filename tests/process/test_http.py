@@ -531,16 +531,16 @@ def test_clients_that_never_read_do_not_block_metrics(metrics):
 FORM_HEADERS = {"Content-Type": "application/x-www-form-urlencoded"}
 
 
-def test_button_post_redirects_to_updated_page(make):
+def test_form_returns_the_updated_page(make):
     client = HttpControlClient(make, "[gateways.c.members]\nn = { uri = 'sip:192.0.2.9' }\n")
     origin = {"Origin": f"http://127.0.0.1:{client.port}"}
-    assert b"Disable" in client.http_request("GET", "/", "")[1]
-    token = re.search(r'name=csrf value="(\w+)"', client.http_request("GET", "/?gateway=n", "")[1].decode())[1]
-    assert client.http_request("POST", "/", f"gateway=n&to=0&csrf={token}", **origin, **FORM_HEADERS)[0] == 303
-    assert b"Enable" in client.http_request("GET", "/", "")[1]
+    token = re.search(r'name="csrf" value="(\w+)"', client.http_request("GET", "/carriers/n", "")[1].decode())[1]
+    form = f"back=/carriers/n&csrf={token}"
+    status, page = client.http_request("POST", "/carriers/n/disable", form, **origin, **FORM_HEADERS)[:2]
+    assert (status, b"/carriers/n/enable" in page) == (200, True)
 
 
-def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
+def test_console_shows_ladder_diagram_of_traced_call(make_server):
     settings = SETTINGS + '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
     client = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY))
     server, address = client.server, ("127.0.0.1", client.server.port)
@@ -550,11 +550,11 @@ def test_status_page_shows_ladder_diagram_of_traced_call(make_server):
         server.ctl("ul_add", "location", "callee@example.com", contact, 600)
         establish_call(caller, callee)
         (call,) = server.ctl("dlg_list")["Dialogs"]
-        path = "/?" + urlencode({"q": call["callid"]})
+        path = "/call?" + urlencode({"id": call["callid"]})
 
         def ladder() -> bool:
             page = client.http_request("GET", path, None)[1].decode()
-            return all(f"<summary class={arrow}<" in page for arrow in ("right>INVITE", "left>200 OK", "right>ACK"))
+            return all(f'<summary class="{x}<' in page for x in ('right">INVITE', 'left">200 OK', 'right">ACK'))
 
         wait_for(ladder)
         assert caller.address in client.http_request("GET", path, None)[1].decode()

@@ -152,14 +152,15 @@ def test_sudo_user_is_logged(node, monkeypatch):
     assert node.audit(operator=pwd.getpwuid(os.geteuid()).pw_name, sudo_user="ben", text="by sudo")
 
 
-@pytest.mark.parametrize(("account", "status", "result"), [("support", 403, "403"), ("anna", 303, "OK")])
-def test_buttons_need_full_access(node, account, status, result):
-    page = node.request(account, "GET", "/")[1]
-    assert ("north" in page, "Disable" in page) == (True, account == "anna")
-    origin = f"https://localhost:{node.http_port}"
-    token = re.search(r'name=csrf value="(\w+)"', node.request("anna", "GET", "/?gateway=north")[1])[1]
-    assert node.request(account, "POST", "/", f"gateway=north&to=0&csrf={token}", Origin=origin)[0] == status
-    assert status == 403 or node.audit(operator=account, interface="page", gw_id="north", result=result)
+@pytest.mark.parametrize(("account", "status", "result"), [("desk", 403, "403"), ("anna", 200, "OK")])
+def test_disabling_a_carrier_needs_full_access(node, account, status, result):
+    path = "/carriers/north/disable"
+    page = node.request(account, "GET", "/carriers/north")[1]
+    assert ("north" in page, path in page) == (True, account == "anna")
+    token = re.search(r'name="csrf" value="(\w+)"', page)[1]
+    headers = {"Origin": f"https://localhost:{node.http_port}", "Content-Type": "application/x-www-form-urlencoded"}
+    assert node.request(account, "POST", path, f"back=/carriers&csrf={token}", **headers)[0] == status
+    assert node.audit(operator=account, interface="page", result=result)
 
 
 def test_api_writes_need_full_access(node):

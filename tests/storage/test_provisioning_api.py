@@ -69,7 +69,7 @@ def dump(file: Path) -> list[str]:
 def test_each_kind_of_write_is_in_effect_when_the_response_arrives(start, tmp_path):
     api, node = start(write_policy_and_build_settings(tmp_path))
     ProvisioningEndToEndTest(api, [("127.0.0.1", node.port)]).run()
-    assert "provisioned" in node.log
+    assert "add user" in node.log
     assert not re.search(r"bob's|tenant|[0-9a-f]{32}|" + API_BEARER_TOKEN, node.log)
 
 

@@ -101,6 +101,10 @@ class HistoryEventFormatter:
         """
         return self.format_text(source)
 
+    def format_time(self, seconds: int) -> str:
+        """Format a Unix time."""
+        return format_clock_time(seconds)
+
 
 PLAIN_TEXT_FORMATTER: Final = HistoryEventFormatter()
 
@@ -131,7 +135,7 @@ def format_event_sentence(
     else:  # an event type from a newer version
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
-        sentence += f", {event.occurrences} times since {format_clock_time(event.at_ms // 1_000)}"
+        sentence += f", {event.occurrences} times since {formatter.format_time(event.at_ms // 1_000)}"
     sentence += "".join(f"; {formatter.format_text(clause.encode())}" for clause in describe_call_summary(event))
     if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(event.user):
         return f"{formatter.format_search_term(event.user)}: {sentence}"

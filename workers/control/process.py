@@ -35,7 +35,7 @@ from workers.system.wakeups import EventfdWakeupListener
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
 if TYPE_CHECKING:
-    from workers.control.api.kept_resources import KeptResources
+    from workers.control.operations.kept_resources import KeptResources
 
 MAX_JSON_RPC_LINE_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
@@ -182,7 +182,7 @@ class JsonRpcServer:
         runner = self._peer_command_runner if _PEER_MARK in line else self.child_process_runner
         try:
             if operator.interface == SOCKET_INTERFACE and _is_provisioning_change(line):
-                importlib.import_module("workers.control.api.peers")  # once, instead of in every fork
+                importlib.import_module("workers.control.operations.peers")  # once, instead of in every fork
                 pool = self._peer_changes if _PEER_MARK in line else self._local_changes
                 return await pool.run(self._process_context.config, line, operator)
             return await runner.run_in_child_process(partial(self._execute_line, line, operator))
@@ -288,8 +288,8 @@ class JsonRpcServer:
             return self.http.create_login_link(operator)
         if method != APPLY_PROVISIONING_METHOD:
             return self.commands.call_as(operator, method, params, pending)
-        from workers.control.api.kept_resources import KeptResources  # these import SQLAlchemy
-        from workers.control.api.peers import ClusterProvisioner
+        from workers.control.operations.kept_resources import KeptResources  # these import SQLAlchemy
+        from workers.control.operations.peers import ClusterProvisioner
 
         self._resources = self._resources or KeptResources(self._process_context)
         provisioner = ClusterProvisioner(self._process_context, self.commands, self._resources)

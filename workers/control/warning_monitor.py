@@ -1,4 +1,4 @@
-"""Keeps a running server's current warnings, for the log, the `warnings` command, the status page and the metrics."""
+"""Keeps a running server's current warnings, for the log, the `warnings` command, the console and the metrics."""
 
 from __future__ import annotations
 

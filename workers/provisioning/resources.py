@@ -73,6 +73,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.Tenant,
         models.DomainId,
         (PathParameter("domain", models.DomainId, "The tenant's domain", "acme.example"),),
+        {"tenant": "List only the tenant with this domain."},
     ),
     ApiResource(
         "users",
@@ -81,6 +82,7 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.User,
         models.StoredUserId,
         (PathParameter("user", models.StoredUserId, "USER@DOMAIN", "alice@example.com"),),
+        {"tenant": "List only the users of this domain."},
     ),
     ApiResource(
         "aliases",
@@ -89,7 +91,10 @@ _API_RESOURCE_DEFINITIONS: Final = (
         models.Alias,
         models.StoredUserId,
         (PathParameter("alias", models.StoredUserId, "NUMBER@DOMAIN", "+12125550100@example.com"),),
-        {"user": "List only the aliases of this user, as USER@DOMAIN."},
+        {
+            "user": "List only the aliases of this user, as USER@DOMAIN.",
+            "tenant": "List only those of this domain's users.",
+        },
     ),
     ApiResource(
         "domains",

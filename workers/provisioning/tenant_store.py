@@ -20,7 +20,7 @@ from workers.provisioning.store import ApiWriteOperation, ProvisioningRecordStor
 from workers.provisioning.table_stores import DomainStore
 from workers.storage.aliases import UserAddress, address_in_row, has_table
 from workers.storage.directory_rows import parse_tenant, read_domain, settings_text
-from workers.storage.query_handlers import build_domain_condition, domain_patterns, domain_sql_condition
+from workers.storage.query_handlers import build_domain_condition, domain_patterns, domain_sql_condition, in_tenant
 from workers.storage.subscribers import list_served_domains
 
 _table = schema.tenants_table
@@ -53,7 +53,8 @@ class TenantStore(ProvisioningRecordStore[Tenant]):
 
     def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` tenants that follow the id `after`, sorted by domain."""
-        query = select(_table).where(_table.c.domain > after).order_by(_table.c.domain).limit(limit + 1)
+        query = select(_table).where(_table.c.domain > after, *in_tenant(_table.c.domain, filters.get("tenant")))
+        query = query.order_by(_table.c.domain).limit(limit + 1)
         rows = self.connection.execute(query).mappings().all() if has_table(self.connection, _table) else []
         return RecordPage([*map(_render, rows[:limit])], rows[limit - 1]["domain"] if len(rows) > limit else None)
 

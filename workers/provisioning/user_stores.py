@@ -61,6 +61,7 @@ from workers.storage.query_handlers import (
     ALL_SUBSCRIBERS_QUERY,
     build_domain_condition,
     domain_patterns,
+    in_tenant,
     read_user_flags,
 )
 from workers.storage.row_writer import split_into_write_chunks
@@ -249,7 +250,14 @@ class UserStore(_NamedRecordStore[User]):
     def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` users that follow the id `after`, sorted by username and domain."""
         key = _subscriber_table_columns.username, _subscriber_table_columns.domain
-        return _read_page(self, ALL_SUBSCRIBERS_QUERY, key, self._render, after, limit)
+        return _read_page(
+            self,
+            ALL_SUBSCRIBERS_QUERY.where(*in_tenant(key[1], filters.get("tenant"))),
+            key,
+            self._render,
+            after,
+            limit,
+        )
 
     def put(self, entries: Sequence[ApiWriteOperation[User]]) -> int:
         """Create the given users, or change existing ones. Return how many were created."""
@@ -468,7 +476,7 @@ class AliasStore(_NamedRecordStore[Alias]):
     def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""
         key = _dbaliases_table_columns.alias_username, _dbaliases_table_columns.alias_domain
-        query = select(schema.dbaliases_table)
+        query = select(schema.dbaliases_table).where(*in_tenant(_dbaliases_table_columns.domain, filters.get("tenant")))
         if "user" in filters:
             query = query.where(owned_by(self._parse_owner(filters["user"], ())))
         return _read_page(self, query, key, self._render, after, limit)

@@ -1,4 +1,4 @@
-"""Samples of the last hour and the last 24 hours. The timekeeper saves them, and the status page draws them."""
+"""Samples of the last hour and the last 24 hours. The timekeeper saves them, and the console draws them."""
 
 from __future__ import annotations
 
@@ -57,4 +57,4 @@ def save_samples(context: ChildProcessContext, path: Path, samples: Iterable[Seq
         draft.write_bytes(orjson.dumps([list(sample) for sample in samples]))
         draft.replace(path)
     except OSError as error:
-        context.log.warning("cannot write status page graphs", reason=error.strerror)
+        context.log.warning("cannot write console graphs", reason=error.strerror)

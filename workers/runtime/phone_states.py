@@ -1,4 +1,4 @@
-"""The states of phones in `phone_list` and on the status page."""
+"""The states of phones in `phone_list` and in the console."""
 
 from __future__ import annotations
 

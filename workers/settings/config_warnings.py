@@ -1,6 +1,6 @@
 """Warnings about a configuration that is valid, but probably does not do what the operator expects.
 
-`sipherd check` prints them. A running server logs them and shows them on its status page
+`sipherd check` prints them. A running server logs them and shows them in its console
 (workers/control/warning_monitor.py). A warning is one sentence without a final full stop, and names the remedy.
 """
 

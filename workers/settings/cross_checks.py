@@ -19,6 +19,7 @@ def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     """Yield the configuration errors that only show when several settings are compared."""
     for setting in (
         cluster_rules.find_cluster_config_errors,
+        _check_accounts,
         _check_gateways,
         _check_push,
         _check_sql_requirements,
@@ -26,6 +27,12 @@ def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     ):
         yield from setting(config)
     yield from find_stir_config_errors(config.stir)
+
+
+def _check_accounts(config: Config) -> Iterator[SettingProblem]:
+    """Yield an error if a tenant's account could create a user who authenticates in every domain."""
+    if not config.auth.use_domain and any(account.tenant for account in config.control.accounts):
+        yield ("control", "accounts"), "[control] accounts with a tenant need [auth] use_domain = true"
 
 
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:

@@ -84,6 +84,11 @@ def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement
     return or_(*(_CaseInsensitiveLike(column, pattern) for pattern in domain_patterns(name).values()))
 
 
+def in_tenant(column: ColumnElement[str], domain: str | None) -> list[ColumnElement[bool]]:
+    """Return the conditions that select a tenant's rows; none for None, which stands for all tenants."""
+    return [] if domain is None else [domain_sql_condition(column, domain.lower().removesuffix("."))]
+
+
 def build_domain_condition(column: ColumnElement[str]) -> ColumnElement[bool]:
     """Return the condition of `domain_sql_condition` for a statement that is reused with `domain_patterns`."""
     return or_(*(_CaseInsensitiveLike(column, bindparam(name, type_=String())) for name in domain_patterns("")))

@@ -1,4 +1,4 @@
-"""Collects the last 24 hours of metric samples for the status page's graphs."""
+"""Collects the last 24 hours of metric samples for the console's graphs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SAMPLE_UPDATE_INTERVAL_S: Final = 10
 
 
 class DailyMetricsSampler:
-    """Records call, registration and failure counts for the status page's 24-hour graphs.
+    """Records call, registration and failure counts for the console's 24-hour graphs.
 
     It stores one sample per five minutes in a file.
     """

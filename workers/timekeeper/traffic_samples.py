@@ -1,4 +1,4 @@
-"""Collects the last hour of traffic for the status page's graphs."""
+"""Collects the last hour of traffic for the console's graphs."""
 
 from __future__ import annotations
 

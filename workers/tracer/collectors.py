@@ -39,7 +39,7 @@ class TraceCollector:
         self.dropped_packet_count = 0  # dropped packets not yet added to the counter
         self.trace_end_reason = ""
         self.sock: socket.socket | None = None
-        # status page traces are only stored by the tracer
+        # console traces are only stored by the tracer
         if sip_trace.collector == STATUS_PAGE_AS_TRACE_DESTINATION:
             return
         host, _, port = sip_trace.collector.partition(":")[2].rpartition(":")
@@ -194,7 +194,7 @@ class _TcpHepCollector(TraceCollector):
 
 def create_trace_collector(trace: Trace, now: float) -> TraceCollector:
     """Create the object that sends a SIP trace's HEP packets over TCP or UDP, according to the
-    trace's destination. A trace that is only shown on the status page gets a collector that sends
+    trace's destination. A trace that is only shown in the console gets a collector that sends
     nothing.
     """
     if trace.collector.startswith("tcp:"):

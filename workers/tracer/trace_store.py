@@ -1,4 +1,4 @@
-"""Stores recently traced SIP messages for the status page."""
+"""Stores recently traced SIP messages for the console."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _HOUR_US: Final = 3_600_000_000
 
 
 class TracedMessageRecorder:
-    """Stores traced SIP messages in a file, from which the status page shows them.
+    """Stores traced SIP messages in a file, from which the console shows them.
 
     The file is created on first use, and messages are kept for `[control] history_hours`.
     """

@@ -137,6 +137,11 @@ class Account:
         auth = self._worker.features.get(Authentication)
         return auth is not None and await auth.is_pbx_account(self._user)
 
+    async def is_suspended(self) -> bool:
+        """Return True if the user or the user's tenant is suspended."""
+        auth = self._worker.features.get(Authentication)
+        return auth is not None and await auth.is_user_suspended(self._user)
+
     def _get_tenant(self) -> TenantRecord:
         if self._tenant is None:
             directory = self._worker.features.get(UserDirectory)

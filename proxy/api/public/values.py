@@ -316,6 +316,16 @@ class User:
         awaitable: Awaitable[bool] = self._require_account().is_pbx()
         return awaitable
 
+    def is_suspended(self) -> Awaitable[bool]:
+        """Return True if the user or the user's tenant is suspended. Such a user has no phones, and cannot forward.
+
+        Example:
+            if (callee := await request.find_user("100")) and await callee.is_suspended():
+                request.reply(480)
+        """
+        awaitable: Awaitable[bool] = self._require_account().is_suspended()
+        return awaitable
+
     def _require_account(self) -> Any:
         if self._account is None:
             raise RuntimeError("users come from request.authorize() and request.find_user()")

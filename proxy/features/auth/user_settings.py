@@ -202,10 +202,10 @@ class SettingsSchema:
             if all(problem.path for problem in error.problems):
                 raise
             raise InvalidSettings(self._assign_to_fields(error.problems, {**changes, **values})) from None
-        return changes | {SECRET_MARK + name: None for name in changes if name not in self._public_names}
+        return changes | {SECRET_MARK + name: None for name in changes if name not in self.public_names}
 
     @cached_property
-    def _public_names(self) -> set[str]:
+    def public_names(self) -> set[str]:
         """The settings that contain no secret: no SecretStr, and nothing with `writeOnly` or `repr=False`."""
         try:
             schema = self.model.model_json_schema()

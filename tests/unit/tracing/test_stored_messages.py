@@ -1,4 +1,4 @@
-"""The messages of traced calls that are stored for the status page."""
+"""The messages of traced calls that are stored for the console."""
 
 from __future__ import annotations
 

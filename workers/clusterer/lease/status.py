@@ -1,4 +1,4 @@
-"""Describes the leases for `cluster_status`, the status page and the health check."""
+"""Describes the leases for `cluster_status`, the console and the health check."""
 
 from __future__ import annotations
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from http import HTTPStatus
 from typing import Final
 
 import orjson
 from sqlalchemy.engine import make_url
 
-from workers.control.api.kept_resources import KeptResources
 from workers.control.api.openapi import build_document
 from workers.control.api.responses import json_response, problem_response
 from workers.control.api.routes import POOLS, ApiExecutor, find_route
+from workers.control.operations.kept_resources import KeptResources
 from workers.control.operators import Operator
 from workers.control.web.authentication import Authenticator
 from workers.control.web.exchange import API_PATH, READ_METHODS, Rejection, WebRequest, WebResponse
@@ -33,10 +34,12 @@ class ApiEndpoint:
         resources = KeptResources(services.context)
         executor = ApiExecutor(services.context, services.commands, resources, services.write_lock_fd)
         self._runner = RequestRunner(services, executor.execute, resources.close, POOLS)
+        self._services = services
+        self._document_lock = asyncio.Lock()
+        self._document: tuple[object, WebResponse] | None = None  # with the configuration that it describes
         # Build the models and import the database drivers once, instead of in every fork.
-        self._openapi_response = json_response(
-            HTTPStatus.OK, orjson.Fragment(orjson.dumps(build_document(API_RESOURCES_BY_NAME.values())))
-        )
+        for resource in API_RESOURCES_BY_NAME.values():
+            resource.patch_request_model.model_rebuild()
         for url in services.context.config.storage.sql_urls:
             make_engine(make_url(url)).dispose()
 
@@ -57,7 +60,7 @@ class ApiEndpoint:
             raise Rejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
         if request.path == _OPENAPI_DOCUMENT_PATH:
             _check_method(request, READ_METHODS)
-            return self._openapi_response
+            return await self._get_document()
         operator = Operator.from_account(await self._authenticator.check_token(request), request.source, "api")
         if (route := find_route(request.path)) is None:
             raise Rejection(HTTPStatus.NOT_FOUND, f"Unknown path. {_OPENAPI_DOCUMENT_PATH} lists all paths.")
@@ -70,6 +73,23 @@ class ApiEndpoint:
             return request.to_web_request(operator, await request.read_body(route.max_body_bytes))
 
         return await self._runner.run(route.pool, request.estimate_body_bytes(route.max_body_bytes), receive)
+
+    async def _get_document(self) -> WebResponse:
+        """Return the OpenAPI document. Anybody may ask for it, so it is built once per configuration."""
+        context = self._services.context
+
+        def build() -> bytes:  # in a fork, because it runs the policy
+            return orjson.dumps(build_document(API_RESOURCES_BY_NAME.values(), KeptResources(context).setting_fields))
+
+        async with self._document_lock:
+            if self._document is None or self._document[0] is not context.config:
+                config = context.config
+                try:
+                    document = (await self._services.forks.run_in_child_process(build))[:]
+                except OSError:
+                    raise Rejection(HTTPStatus.SERVICE_UNAVAILABLE, "See the server's log.") from None
+                self._document = config, json_response(HTTPStatus.OK, orjson.Fragment(document))
+            return self._document[1]
 
 
 def _check_method(request: IncomingRequest, methods: tuple[str, ...]) -> None:

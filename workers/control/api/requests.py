@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl, unquote
 import orjson
 from pydantic import BaseModel, ValidationError
 
+from workers.control.operations.parameters import DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.web.exchange import API_PATH
 from workers.provisioning.changes import WriteRequest
 from workers.provisioning.models import MAX_RECORDS_PER_BATCH_REQUEST
@@ -21,9 +22,6 @@ from workers.settings.sections import Config
 BASE_PATH: Final = API_PATH
 _HTTP_METHODS_FOR_COLLECTION: Final = ("GET", "HEAD", "PATCH")
 _HTTP_METHODS_FOR_ONE_RECORD: Final = ("GET", "HEAD", "PUT", "DELETE")
-DEFAULT_PAGE_SIZE: Final = 100
-MAX_PAGE_SIZE: Final = 1_000
-MAX_CURSOR_CHARS: Final = 256
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -72,15 +70,29 @@ def parse_record_id(target: ResolvedApiPath, config: Config) -> str:
 
 def parse_query(known_names: Collection[str], query: str) -> dict[str, str]:
     """Return the parameters of a query string, each of which must be known and be given once."""
-    # Ids have no spaces, but many start with a "+" that the client has not encoded.
-    pairs = parse_qsl(query.replace("+", "%2B"), keep_blank_values=True)
+    # Many ids and numbers start with a "+" that the client has not encoded. Only a search may have spaces.
+    pairs = parse_qsl("&".join(map(_protect_plus, query.split("&"))), keep_blank_values=True)
     values = dict(pairs)
     for name in values:
         if name not in known_names:
-            raise make_invalid_value_error((name,), f"is not a query parameter; use {' and '.join(known_names)}")
+            raise make_invalid_value_error(
+                (name,), f"is not a query parameter; use {' and '.join(known_names) or 'none'}"
+            )
         if sum(name == given_name for given_name, _ in pairs) > 1:
             raise make_invalid_value_error((name,), "is given more than once")
     return values
+
+
+def _protect_plus(parameter: str) -> str:
+    is_text = parameter.startswith(("q=", "column=", "sheet="))
+    return parameter.replace("=+", "=%2B", 1) if is_text else parameter.replace("+", "%2B")
+
+
+def parse_flag(name: str, text: str) -> bool:
+    """Return the value of a boolean query parameter."""
+    if text not in ("true", "false"):
+        raise make_invalid_value_error((name,), "must be true or false")
+    return text == "true"
 
 
 def parse_list_query(filter_names: Collection[str], query: str) -> tuple[str, int, dict[str, str]]:

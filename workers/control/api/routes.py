@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from traceback import format_tb
 from typing import Final, NamedTuple
 
 import orjson
 
-from workers.control.api.cdrs import CDR_TOTALS_PATH, CDRS_PATH, handle_cdr_request
-from workers.control.api.handler import RequestHandler
-from workers.control.api.kept_resources import KeptResources
+from workers.control.api.operation_routes import find_operations
 from workers.control.api.recording import RECORDING_METHODS, find_call_id, handle_recording_request
+from workers.control.api.records import handle_record_request
 from workers.control.api.requests import resolve_api_path
 from workers.control.api.responses import json_response, problem_response
 from workers.control.commands import CommandRegistry
+from workers.control.operations import access
+from workers.control.operations.context import OperationContext, reporting_bugs
+from workers.control.operations.kept_resources import KeptResources
 from workers.control.operators import MAX_AUDITED_CHARACTERS
 from workers.control.process_pool import PoolLimits
-from workers.control.web.exchange import API_PATH, MAX_BODY_BYTES, READ_METHODS, WebRequest, WebResponse
+from workers.control.web.exchange import MAX_BODY_BYTES, MAX_UPLOAD_BYTES, READ_METHODS, WebRequest, WebResponse
 from workers.provisioning.problems import ApiProblem
 from workers.runtime.child import ChildProcessContext
 
@@ -30,22 +31,22 @@ POOLS: Final = {
     "calls": PoolLimits(),  # these wait for media relays and recorders
     "bulk": PoolLimits(timeout_s=600.0),  # queries of CDRs, imports and downloads
 }
-_CUSTOMER_RESOURCES: Final = ("users", "tenants", "aliases")
 
 
 class Route(NamedTuple):
     """What a path accepts, and how its requests are executed."""
 
     methods: tuple[str, ...]
-    handle: Callable[[ApiExecutor, WebRequest], WebResponse]  # may raise `ApiProblem`
+    handle: Callable[[OperationContext, WebRequest], WebResponse]  # may raise `ApiProblem`
     pool: str = "records"  # one of `POOLS`
     max_body_bytes: int = MAX_BODY_BYTES  # `MAX_UPLOAD_BYTES` for a file
 
 
 def find_route(path: str) -> Route | None:
     """Return the route of a percent-encoded path; None if the API has no such path."""
-    if path in (CDRS_PATH, CDR_TOTALS_PATH):
-        return Route(("GET",), _query_cdrs, "bulk")
+    if operations := find_operations(path):
+        max_bytes = MAX_UPLOAD_BYTES if any(each.takes_file for each in operations.values()) else MAX_BODY_BYTES
+        return Route((*operations,), _call_operation, next(iter(operations.values())).pool, max_bytes)
     if find_call_id(path):
         return Route(RECORDING_METHODS, _control_recording, "calls")
     target = resolve_api_path(path)
@@ -56,7 +57,7 @@ def find_route(path: str) -> Route | None:
 class ApiExecutor:
     """Executes the requests whose token, path and method have been checked. It runs in a fork, so it may block."""
 
-    context: ChildProcessContext
+    process: ChildProcessContext
     commands: CommandRegistry
     resources: KeptResources
     write_lock_fd: int
@@ -65,62 +66,40 @@ class ApiExecutor:
         """Return the response to a request. A failure becomes an error response."""
         route = find_route(request.path)
         assert route is not None
+        context = OperationContext(self.process, self.commands, self.resources, self.write_lock_fd, request.operator)
         try:
-            self._check_access(request)
-            return route.handle(self, request)
+            with reporting_bugs(context):
+                response = route.handle(context, request)
         except ApiProblem as problem:
-            return problem_response(problem)
-        except Exception as error:  # noqa: BLE001 - its message might contain a password
-            trace = "".join(format_tb(error.__traceback__))[-2_500:]
-            self.context.log.error("API request failed", error=type(error).__name__, trace=trace)
-            return problem_response(ApiProblem(HTTPStatus.INTERNAL_SERVER_ERROR, "See the server's log."))
+            response = problem_response(problem)
+        # A command of call recording writes its own audit line, if it gets to run.
+        if request.method not in READ_METHODS and (
+            route.handle is not _control_recording or response.status == HTTPStatus.FORBIDDEN
+        ):
+            self._audit(request, response.status)
+        return response
 
-    def audit(self, request: WebRequest, status: HTTPStatus, ids: Sequence[dict[str, str]] = ()) -> None:
-        """Log a write, with one line for each item of `ids`. Its body is not logged, because it may have passwords."""
-        if request.method not in READ_METHODS:
-            for fields in ids or [{}]:
-                request.operator.audit(self.context.log, f"{request.method} {request.path}", status.value, fields)
-
-    def _check_access(self, request: WebRequest) -> None:
-        operator, resource = request.operator, request.path.removeprefix(f"{API_PATH}/").partition("/")[0]
-        if operator.tenant:
-            reason = "is limited to one tenant"
-        elif request.method not in READ_METHODS and resource not in _CUSTOMER_RESOURCES:
-            reason = "" if operator.may_change_server else "may change only users, tenants and aliases"
-        else:
-            reason = ""
-        if reason:
-            self.audit(request, HTTPStatus.FORBIDDEN)
-            raise ApiProblem(HTTPStatus.FORBIDDEN, f"The account {operator.name} {reason}.")
+    def _audit(self, request: WebRequest, status: HTTPStatus) -> None:
+        """Log a write, without its body, which may have passwords. Any other status means that a batch was rejected."""
+        may_be_stored = request.method == "PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
+        for fields in (_list_batch_ids(request.body) if may_be_stored else []) or [{}]:
+            request.operator.audit(self.process.log, f"{request.method} {request.path}", status.value, fields)
 
 
-def _query_cdrs(executor: ApiExecutor, request: WebRequest) -> WebResponse:
-    return handle_cdr_request(executor.context.config, request.path, request.query)
+def _call_operation(context: OperationContext, request: WebRequest) -> WebResponse:
+    return find_operations(request.path)[request.method].call(context, request)
 
 
-def _control_recording(executor: ApiExecutor, request: WebRequest) -> WebResponse:
-    """Run a command of call recording, which writes its own audit line."""
+def _control_recording(context: OperationContext, request: WebRequest) -> WebResponse:
+    (access.require_all_tenants if request.method in READ_METHODS else access.require_server_changes)(context.operator)
     arguments = request.operator, request.method, find_call_id(request.path), request.body
-    return json_response(*handle_recording_request(executor.commands, *arguments))
+    return json_response(*handle_recording_request(context.commands, *arguments))
 
 
-def _provision(executor: ApiExecutor, request: WebRequest) -> WebResponse:
-    """Read or write the records of a resource."""
+def _provision(context: OperationContext, request: WebRequest) -> WebResponse:
     target = resolve_api_path(request.path)
     assert target is not None
-    handler = RequestHandler(
-        executor.context, executor.commands, executor.write_lock_fd, target, executor.resources, request.operator
-    )
-    status = HTTPStatus.INTERNAL_SERVER_ERROR
-    try:
-        status, document = handler.handle(request)
-    except ApiProblem as problem:
-        status, document = problem.status, problem.to_problem_json()
-    finally:
-        # Any other status means that the batch was rejected as a whole.
-        may_be_stored = request.method == "PATCH" and status in (HTTPStatus.OK, HTTPStatus.SERVICE_UNAVAILABLE)
-        executor.audit(request, status, _list_batch_ids(request.body) if may_be_stored else ())
-    return json_response(status, document, handler.pending)
+    return json_response(*handle_record_request(context, target, request), context.pending)
 
 
 def _list_batch_ids(body: bytes) -> list[dict[str, str]]:

@@ -58,6 +58,7 @@ from workers.control.number_matching import (
     matches_phone_number,
     normalize_phone_number,
 )
+from workers.runtime.child import ChildProcessContext
 from workers.runtime.history_erasure import erase_account
 from workers.runtime.phone_states import (
     PHONE_STATE_OFFLINE,
@@ -207,6 +208,7 @@ class HistoryCommands(GatewayTableCommands):
             "phone": "The address of record.",
             "state": "One of those five states.",
             "since": "Since when it has been in that state.",
+            "since_time": "That time as a Unix time.",
             "from": "Its source address.",
             "agent": "Its User-Agent.",
         },
@@ -235,17 +237,17 @@ class HistoryCommands(GatewayTableCommands):
         streams = self._process_context.stream_tables
         return None if streams is None else streams.flow_tables
 
-    def _format_phones(self, records: Iterable[tuple[bytes, bytes]]) -> list[dict[str, str]]:
+    def _format_phones(self, records: Iterable[tuple[bytes, bytes]]) -> list[dict[str, Any]]:
         decoded = ((aor, decode_bindings_without_tombstones(record)) for aor, record in records)
         return [self._format_phone(aor, bindings) for aor, bindings in decoded if bindings]
 
-    def _format_phone(self, key: bytes, bindings: list[Binding]) -> dict[str, str]:
+    def _format_phone(self, key: bytes, bindings: list[Binding]) -> dict[str, Any]:
         """Format a registered AoR as a row of `phone_list`.
 
         If the AoR has several contacts, the row shows the one in the best state: online, then
         reachable by push, then unreachable.
         """
-        states = [(self._binding_state(item), item) for item in bindings]
+        states = [(find_binding_state(self._process_context, item), item) for item in bindings]
         state, binding = max(states, key=lambda item: PHONE_STATE_ORDER.index(item[0]))
         registered_since = int(binding.optional_fields.get(REGISTERED_SINCE_FIELD, b"0")) or binding.modified_at
         source = binding.received or binding.contact.partition(b":")[2].rpartition(b"@")[2]
@@ -253,16 +255,12 @@ class HistoryCommands(GatewayTableCommands):
             "phone": bytes_to_json_safe_str(key),
             "state": state,
             "since": format_clock_time(registered_since),
+            "since_time": registered_since,
             "from": bytes_to_json_safe_str(source.partition(b";")[0]),
             "agent": bytes_to_json_safe_str(binding.user_agent),
         }
 
-    def _binding_state(self, binding: Binding) -> str:
-        if is_flow_open(binding.received, self._flow_tables) and not binding.is_unresponsive:
-            return PHONE_STATE_REACHABLE
-        return PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.optional_fields else PHONE_STATE_OFFLINE
-
-    def _unregistered_phones(self, aor_filter: bytes) -> Iterator[dict[str, str]]:
+    def _unregistered_phones(self, aor_filter: bytes) -> Iterator[dict[str, Any]]:
         """Yield a `phone_list` row for each AoR with this text that is in the event history but is not registered.
 
         A row describes the AoR's most recent loss of registration or failed attempt.
@@ -288,6 +286,7 @@ class HistoryCommands(GatewayTableCommands):
                 "phone": bytes_to_json_safe_str(aor),
                 "state": _phone_state_after(event),
                 "since": format_clock_time(event.last_occurrence_ms // 1_000),
+                "since_time": event.last_occurrence_ms // 1_000,
                 "from": bytes_to_json_safe_str(event.source),
                 "agent": bytes_to_json_safe_str(event.phrase) if event.kind in UNREGISTRATION_EVENT_KINDS else "",
             }
@@ -359,6 +358,14 @@ class HistoryCommands(GatewayTableCommands):
         return self.open_event_history()
 
 
+def find_binding_state(process_context: ChildProcessContext, binding: Binding) -> str:
+    """Return whether a contact is online, reachable by push or offline, as one of the `PHONE_STATE` constants."""
+    streams = process_context.stream_tables
+    if is_flow_open(binding.received, None if streams is None else streams.flow_tables) and not binding.is_unresponsive:
+        return PHONE_STATE_REACHABLE
+    return PHONE_STATE_PUSH_ONLY if PUSH_TOKEN_FIELD in binding.optional_fields else PHONE_STATE_OFFLINE
+
+
 def _select_best_matches(names: list[bytes], digits: str) -> list[bytes]:
     """Return one name per number. If some have all the digits of a search, leave out those with only the last ones."""
     name_by_number = {normalize_search_term(name): name for name in names}
@@ -392,11 +399,13 @@ def describe_history_event(
     at which the registration ended is looked up in `history` and appended.
     """
     is_offline = event.rejected_by == REJECTED_NO_REGISTERED_PHONE and event.cause in (b"", causes.NOT_REGISTERED)
-    offline_since = _describe_offline_since(history, event) if is_offline else ""
+    offline_since = _describe_offline_since(history, event, formatter) if is_offline else ""
     return format_event_sentence(event, search_term, formatter) + offline_since
 
 
-def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEvent) -> str:
+def _describe_offline_since(
+    history: CallAndRegistrationHistory, call: HistoryEvent, formatter: HistoryEventFormatter
+) -> str:
     """Return the ending for the description of a call that failed because the callee was not registered.
 
     It is " since 14:05" if the history shows when the registration ended, ", and none was recently"
@@ -416,7 +425,7 @@ def _describe_offline_since(history: CallAndRegistrationHistory, call: HistoryEv
     if last_event is None:
         return ", and none was recently"
     return (
-        f" since {format_clock_time(occurred_ms(last_event) // 1_000)}"
+        f" since {formatter.format_time(occurred_ms(last_event) // 1_000)}"
         if last_event.kind in UNREGISTRATION_EVENT_KINDS
         else ""
     )

@@ -38,7 +38,7 @@ class TraceCommands(CommandGroup):
         },
     )
     def trace_start(self, id: str, uri: str, filter: list[str] | None = None) -> str:
-        """Start a SIP trace to hep:IP:PORT, or to the status page with `page`. `filter` is
+        """Start a SIP trace to hep:IP:PORT, or to the console with `page`. `filter` is
         caller=USER, callee=USER or ip=IP.
         """
         new_trace = {

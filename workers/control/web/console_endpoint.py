@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import urlencode, urlsplit
 
 from workers.control import console
-from workers.control.api.kept_resources import KeptResources
+from workers.control.operations.kept_resources import KeptResources
 from workers.control.process_pool import PoolLimits
 from workers.control.web.browser import add_security_headers, check_origin, redirect, to_local_path
 from workers.control.web.endpoint import check_host_header

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -13,6 +14,7 @@ MAX_BODY_BYTES: Final = 1 << 20
 MAX_UPLOAD_BYTES: Final = 32 << 20  # for the paths that take a file
 READ_METHODS: Final = ("GET", "HEAD")
 TEXT_PLAIN: Final = "text/plain; charset=utf-8"
+_MAX_FILE_NAME_CHARS: Final = 200
 
 
 class UploadedFile(NamedTuple):
@@ -43,6 +45,13 @@ class WebResponse(NamedTuple):
     body: bytes
     content_type: str
     headers: tuple[tuple[str, str], ...] = ()
+
+
+def make_download_response(name: str, content_type: str, content: bytes) -> WebResponse:
+    """Return a file that a browser saves. Unusual characters in its name are replaced."""
+    safe_name = re.sub(r"[^A-Za-z0-9@+._-]", "_", name)[-_MAX_FILE_NAME_CHARS:]
+    headers = ("Content-Disposition", f'attachment; filename="{safe_name}"'), ("Cache-Control", "no-store")
+    return WebResponse(HTTPStatus.OK, content, content_type, headers)
 
 
 class Rejection(Exception):

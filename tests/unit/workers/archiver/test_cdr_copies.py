@@ -25,14 +25,17 @@ from proxy.shm.table_integrity import mark_records_lost, set_intact_since_timest
 from sipherd.cli import cdr_export
 from sipherd.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from tests.support.sizes import sized
+from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import close_table_files
+from tests.support.workers.control_client import OPERATOR
 from workers.archiver.process import Archiver
 from workers.cdrs import copies, index_files, store
 from workers.cdrs.catalog import DAY_MS, MAX_SEGMENTS
 from workers.cdrs.copies import CdrCopies
 from workers.cdrs.store import CopyStore
-from workers.control.api.cdrs import CDR_TOTALS_PATH, CDRS_PATH, handle_cdr_request
+from workers.control.api.routes import ApiExecutor
 from workers.control.node_warnings import cdr_copy_warnings
+from workers.control.web.exchange import WebRequest
 from workers.runtime.archiver_link import NO_CDRS_MESSAGE, READ_COMMAND, THIS_NODE, send_to_archiver
 from workers.runtime.cdr_journal import CDR_JOURNAL_FILE, start_journal
 from workers.settings.file import load_config
@@ -568,8 +571,10 @@ def test_index_is_built_at_low_priority_and_again_after_a_crash_or_a_deletion(cl
 
 
 def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
-    def get(query, path=CDRS_PATH):
-        status, body, *_ = handle_cdr_request(node.config, path, query)
+    def get(query, path="/api/v1/cdrs"):
+        config = with_setting(node.config, "storage", "urls", ())
+        executor = ApiExecutor(SimpleNamespace(config=config), None, None, -1)
+        status, body, *_ = executor.execute(WebRequest("GET", path, query, {}, b"", OPERATOR))
         return int(status), json.loads(body)
 
     (node,) = cluster.create(1)
@@ -587,7 +592,7 @@ def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
     assert sorted(ids) == sorted(written)
     totals = {"calls": 10, "answered": 10, "duration": "1.000", "priced": 10, "cost": "1.00"}
     summary = {"totals": totals, "groups": {"example.com": totals}, "problems": []}
-    assert get(f"{filters}&by=tenant&internal=true", CDR_TOTALS_PATH) == (200, summary)
+    assert get(f"{filters}&by=tenant&internal=true", "/api/v1/cdrs/totals") == (200, summary)
     assert get("to=2999-01-01Z")[1]["problems"] == ["the period has not ended"]
     for query in ("user=", "from=soon", "from=2999-01-01Z", "after=x", "direction=up", "answered=1", "by=day"):
         assert get(query)[0] == 422, query

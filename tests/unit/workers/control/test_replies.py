@@ -18,12 +18,11 @@ import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
-from html import unescape
 from itertools import count, pairwise
 from pathlib import Path
 from textwrap import wrap
 from typing import Any
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qsl
 
 import orjson
 import pytest
@@ -67,11 +66,10 @@ from proxy.versions.hlc import HybridClock
 from sipherd.cli.quick_commands import parse_params
 from tests.support.recorded import recorded, sections
 from tests.support.workers.child_fixtures import is_readable
+from tests.support.workers.console_pages import page, visible_text
 from workers.control.commands import CommandRegistry, script_tables
 from workers.control.commands.command import CommandError
-from workers.control.health import collect_health_check_inputs, evaluate_current_health
 from workers.control.metrics import NodePrometheusCollector
-from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime import internal_messages
 from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
@@ -532,37 +530,9 @@ def metrics_text(context: ChildProcessContext, group: str) -> str:
     return "; ".join(lines)
 
 
-PAGE: tuple[tuple[str, Any], ...] = (
-    (r"<svg.*?</svg>|(?s:<pre>.*?</pre>)", ""),
-    (r"(?<=<td class='way bad')([^>]*>)", r"\1!"),
-    (
-        r'<a[^>]*href="/\?q=([^"]*)">([^<]*)</a>',
-        lambda found: f"[{found[2]}{f' {found[1]}' * (unquote(found[1]) != found[2])}]",
-    ),
-    (r'<input type=hidden name=(\w+) value="(.*?)">', r" \1=\2"),
-    (r"<tr class=bad>", "\n! "),
-    (r"<form method=(\w+) action=/>", r"\n\1 "),
-    (r"<(tr|h1|h2|p|form|figure)\b[^>]*>", "\n"),
-    (r"<span class=(\w+)>", r" \1:"),
-    (r"<t[dh]\b[^>]* colspan=(\d+)>", lambda found: " | " * int(found[1])),
-    (r"<t[dh]\b[^>]*>", " | "),
-    (r"<[^>]+>", " "),
-)
-
-
-def page(context: ChildProcessContext, commands: CommandRegistry, query: str) -> str:
-    """Return the status page as text, with links in [brackets] and their target if it differs."""
-    params = dict(parse_qsl(query, keep_blank_values=True))
-    text = (
-        StatusPage(context, commands, evaluate_current_health(collect_health_check_inputs(context.tables)))
-        .render(params)
-        .decode()
-    )
-    text = text.partition("</form>" if params else "<nav>")[2]
-    for pattern, replacement in PAGE:
-        text = re.sub(pattern, replacement, text)
-    lines = (" ".join(line.split()) for line in unescape(text).splitlines())
-    return " / ".join(line for line in lines if line.strip(" |"))
+def page_text(context: ChildProcessContext, path: str, query: str) -> str:
+    """Return the text of a console page, without its navigation and its dialogs."""
+    return visible_text(page(context, path, **dict(parse_qsl(query))).partition("<main")[2].partition(">")[2])
 
 
 def changes_and_messages(context: ChildProcessContext, since: int) -> Iterator[str]:
@@ -598,13 +568,11 @@ def run_command(context: ChildProcessContext, commands: CommandRegistry, line: s
     name, *params = shlex.split(command_text)
     if name == "GET":
         path, _, query = params[0].partition("?")
-        return metrics_text(context, query) if path == "/metrics" else page(context, commands, query)
+        return metrics_text(context, query) if path == "/metrics" else page_text(context, path, query)
     if name == "LATER":  # run the command that many seconds later
         with pytest.MonkeyPatch.context() as later:
             later.setattr(time, "time", lambda: NOW + int(params[0]))
             return run_command(context, commands, line.split(maxsplit=2)[2])
-    if name == "POST":
-        return run_button_action(commands.call, dict(parse_qsl(params[0]))).decode()
     try:
         is_json = params[:1] == ["JSON"]
         reply = commands.call(name, json.loads(params[1]) if is_json else parse_params(params))

@@ -195,6 +195,8 @@ RULES = [
     ("[node]\nruntime_dir = '/dev/null'", "is not a directory", "[node]\nruntime_dir = '/nowhere'"),
     ("[node]\nruntime_dir = ''", "must be a file or directory path", ""),
     ('[push]\napple_key = "AuthKey_A.p8"', "cannot be read: No such file", ""),
+    ("[control]\nhttp = '127.0.0.1:1'\naccounts = [{ name = 'a', password = 'b', tenant = 'a.example' }]\n"
+     "[auth]\nuse_domain = false", "need [auth] use_domain", ""),
     ('[push]\nservices = ["apnS"]', "in lower case", '[push]\nservices = ["apns"]'),
     (SQL_ONLY + "[push]\nurl = 'http://h'", "4: [push] does not work with [storage] mode",
      URLS + "[push]\nurl = 'http://h'"),

@@ -331,7 +331,7 @@ def test_day_sample_counts_all_calls_and_each_aor_once(node, lines):
         assert day._samples == [[started_at, 2, 1, failed]]
     (node.context.config.node.runtime_dir / DAILY_STATS_FILE).with_suffix(".new").mkdir()
     day.tick(NOW)
-    assert 'cannot write status page graphs reason="Is a directory"' in lines[-1]
+    assert 'cannot write console graphs reason="Is a directory"' in lines[-1]
 
 
 def test_day_samples_are_checked_every_10_s_and_written_on_change(context):

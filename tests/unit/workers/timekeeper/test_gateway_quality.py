@@ -6,9 +6,9 @@ import pytest
 
 from proxy.shm import gateway_table
 from tests.support.workers.changed_settings import with_setting
+from tests.support.workers.console_pages import page, visible_text
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
-from workers.control.gateway_report import render_gateway_comparison
 from workers.timekeeper.gateway_quality import GatewayQualitySampler
 
 NOW = 1_800_000_000 + 600
@@ -46,8 +46,8 @@ def test_totals_cover_a_day_of_all_nodes_and_timekeepers(context, report):
     (row,) = report(hours=1)["Gateways"]
     assert list(row.values()) == ["north", 4, 1, 25, 60, 800, "503 (2), timeout (1)"]
     assert [hour["attempts"] for hour in report(gateway="north")["Hours"]] == [4] + [1] * 23
-    page = render_gateway_comparison(report(hourly=True), NOW)
-    assert ("ASR <b>89 %</b>" in page, page.count("V40z")) == (True, 4 * 24)
+    html = page(context, "/carriers/north")
+    assert ("ASR 89 %" in visible_text(html), html.count("V40z")) == (True, 4 * 24)
 
 
 def test_record_is_removed_a_day_after_its_last_call(context, report):

@@ -1,4 +1,4 @@
-"""Tests for SIP tracing: copying messages from a worker to a HEP collector or the status page."""
+"""Tests for SIP tracing: copying messages from a worker to a HEP collector or the console."""
 
 from __future__ import annotations
 
