@@ -40,10 +40,14 @@ def read_payer(cdr: CdrFields) -> str:
     )
 
 
+def list_forwarders(cdr: CdrFields) -> list[str]:
+    """Return the users who forwarded the call, also if the target did not answer."""
+    return [read_text(each, "user") for each in _read_list(cdr, "forwards") if type(each) is dict]
+
+
 def list_called_users(cdr: CdrFields) -> list[str]:
     """Return the users who were called, also if they then forwarded or missed the call, or if a colleague answered."""
-    forwarders = [each.get("user") for each in _read_list(cdr, "forwards") if type(each) is dict]
-    users = [cdr.get("called_user"), *_read_list(cdr, "addressed_users"), *forwarders]
+    users = [cdr.get("called_user"), *_read_list(cdr, "addressed_users"), *list_forwarders(cdr)]
     return [user for user in users if type(user) is str and user]
 
 

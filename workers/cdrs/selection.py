@@ -8,6 +8,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import SipherdError
 from proxy.numbers.home import Home
 from proxy.numbers.parsing import parse_number
@@ -28,6 +29,7 @@ _PRESENTED_FIELDS: Final = frozenset({"caller", "caller_id", "call_id", "attest"
 _CALLER_FIELDS: Final = ("account", "caller", "caller_id", "call_id", "source")
 # Where another customer has forwarded a call.
 _TARGET_FIELDS: Final = frozenset({"destination", "dialled", "number", "called_user", "callee_tag", "refused_by"})
+_GATEWAY_PREFIX: Final = REJECTED_BY_GATEWAY.decode()
 # What the provider buys from whom.
 _PROVIDER_FIELDS: Final = frozenset(
     {"cost", "price_per_minute", "billed_seconds", "cost_estimated", "gateways", "destination", "failed_attempts"}
@@ -82,20 +84,30 @@ class Selection:
                 return None
             cdr = self._hide_other_customers(cdr, is_payer)
             if not self.is_internal:
-                cdr = _keep_only(cdr, cdr.keys() - _PROVIDER_FIELDS)
+                cdr = _hide_carriers(cdr)
         # This comes last, because a search for a withheld number would otherwise confirm it.
         return cdr if not self.number or self._has_number(cdr) else None
 
     def _hide_other_customers(self, cdr: CdrFields, is_payer: bool) -> CdrFields:
         is_passed_on = cdr.get("forwarded_by") or cdr.get("transferred_by")
         if is_payer and not is_passed_on:
-            return cdr
+            return self._hide_callees(cdr)
         shown = _hide_other_party(cdr, is_payer)
         if is_payer or not is_passed_on or self._is_customer(fields.read_text(cdr, "called_user")):
             return shown
         if self._is_customer(fields.read_text(cdr, "account")):  # the customer has placed the call itself
             shown = {**shown, **{name: cdr[name] for name in _CALLER_FIELDS if name in cdr}}
         return _keep_only(shown, shown.keys() - _TARGET_FIELDS)
+
+    def _hide_callees(self, cdr: CdrFields) -> CdrFields:
+        """Return a payer's CDR without the target of another's failed forward, and without another tenant's users."""
+        hidden: set[str] = set()
+        if not all(map(self._is_customer, fields.list_forwarders(cdr))):
+            hidden |= _TARGET_FIELDS | {"forwards", "failed_attempts"}
+        tenant = fields.find_tenant(fields.read_payer(cdr))
+        if not self.is_internal and any(fields.find_tenant(x) != tenant for x in fields.list_called_users(cdr)):
+            hidden |= {"called_user", "addressed_users"}
+        return _keep_only(cdr, cdr.keys() - hidden) if hidden else cdr
 
     def _is_customer(self, party: str) -> bool:
         is_user = not self.user_names or party in self.user_names
@@ -116,6 +128,13 @@ def _hide_other_party(cdr: CdrFields, is_payer: bool) -> CdrFields:
     shown = _CALL_FIELDS.union(_PAYER_FIELDS if is_payer else (), _PRESENTED_FIELDS if is_presented else ())
     extract = _keep_only(cdr, shown)
     return extract if is_presented else {**extract, "caller": _ANONYMOUS_URI}
+
+
+def _hide_carriers(cdr: CdrFields) -> CdrFields:
+    """Return a CDR without what the provider buys from whom."""
+    if fields.read_text(cdr, "refused_by").startswith(_GATEWAY_PREFIX):
+        cdr = {**cdr, "refused_by": _GATEWAY_PREFIX.strip(), "phrase": ""}
+    return _keep_only(cdr, cdr.keys() - _PROVIDER_FIELDS)
 
 
 def _keep_only(cdr: CdrFields, shown: Set[str]) -> CdrFields:
