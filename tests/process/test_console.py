@@ -188,7 +188,8 @@ def test_call_is_ended_priced_and_downloaded(site, staff):
     wait_for(lambda: "a cost of 0.01" in staff.get(f"/cdrs/{RECEPTION}/list?month={month}").text)
     for query, cost in (("", ""), ("&internal=on", 0.01)):
         workbook = staff.get(f"/cdrs/{RECEPTION}/download?month={month}{query}").body
-        header, *rows = CalamineWorkbook.from_filelike(io.BytesIO(workbook)).get_sheet_by_index(0).to_python()
+        sheet = CalamineWorkbook.from_filelike(io.BytesIO(workbook)).get_sheet_by_index(0, load_merged_cells=False)
+        header, *rows = sheet.to_python()
         assert [(row[header.index("dialled")], row[header.index("cost")]) for row in rows] == [(OUTSIDE, cost)]
     assert "Ended a call" in staff.get(f"{url}/changes").text
 
@@ -204,7 +205,7 @@ def test_next_owner_of_a_number_sees_nothing_of_the_last(site, staff):
         hang_up(site.carrier, site.carrier, site.phones[user], call)
     wait_for(lambda: "2 calls" in staff.get(f"/cdrs/{user}/list?month={month}").text)
     wait_for(lambda: staff.get(f"{url}/history").text.count("2025550177") == 2)
-    staff.submit(url, "/remove")
+    staff.submit(url, f"{url}/remove")
     for name, fields in (("+13125550150", {}), ("150", {"number": "+13125550151"})):
         url, _ = add_customer(staff, name, **fields)
         pages = [url, f"{url}/history", f"{url}/changes", f"/cdrs/{url.rpartition('/')[2]}/list?month={month}"]
@@ -216,7 +217,7 @@ def test_erasure_says_what_remains(site, staff):
     url, password = add_customer(staff, "+13125550160", display_name="Gone for good")
     assert site.register(f"+13125550160@{HOME}", password) == 200
     wait_for(lambda: "registered from" in staff.get(url).text)
-    page = staff.submit(url, "/remove", erase="on")
+    page = staff.submit(url, f"{url}/remove", erase="on")
     assert re.search("history is erased.*CDRs remain", page.text)
     assert "Gone for good" not in staff.get("/changes").text
     assert "registered from" not in staff.find("+13125550160").text

@@ -166,6 +166,7 @@ class HistoryCommands(GatewayTableCommands):
     @command(
         changes=True,
         scope=Scope.EVERY_NODE,
+        is_for_support=True,
         lasts_per=("account",),
         parameters={
             "account": "A user as user@domain, or a tenant's domain.",

@@ -201,7 +201,14 @@ def test_blank_command_is_rejected(context):
 def test_commands_for_support_staff_change_one_customer():
     commands = {name: method for group in commands_by_topic().values() for name, method in group.items()}
     permitted = {name for name, method in commands.items() if get_declaration(method).is_for_support}
-    assert permitted == {"b2b_terminate_call", "dlg_end_dlg", "spending_reset", "ul_rm", "ul_rm_contact"}
+    assert permitted == {
+        "b2b_terminate_call",
+        "dlg_end_dlg",
+        "history_erase",
+        "spending_reset",
+        "ul_rm",
+        "ul_rm_contact",
+    }
 
 
 @pytest.mark.parametrize("access", ["read-only", "support", "full"])

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from workers.cdrs import fields
 from workers.control.console.visit import View, Visit, page
-from workers.control.operations import cdrs, history, records
+from workers.control.operations import access, cdrs, history, records
 from workers.control.operations.events import without_repeated_remedies
 from workers.control.operations.results import Download
 from workers.control.operations.tenants import read_tenant_record
@@ -86,6 +86,7 @@ def download_month(visit: Visit, account: str) -> Download:
 
 
 def _build_filters(visit: Visit, account: str, is_internal: bool) -> cdrs.CdrFilters:
+    access.require_visible(visit.context.operator, account)
     if (match := _MONTH.fullmatch(visit.parameter("month"))) is None:
         raise make_invalid_value_error(("month",), "must be written as in 2026-12")
     year, month = int(match[1]), int(match[2])
