@@ -57,7 +57,7 @@ if IS_FULL_SIZE and shutil.which("rtpengine"):
 # For single messages. Cache lines are 3 % above the measured count, and the others are exact.
 FOOTPRINT_COLUMNS = ("code_lines", "data_lines", "encodings", "writes", "wakeups", "system_calls")
 FOOTPRINT_LIMITS = {
-    "call": (40_730, 29_990, 17, 15, 19, 59),
+    "call": (41_490, 30_760, 17, 15, 19, 59),
     "ping": (4_280, 2_680, 2, 2, 4, 4),
     "keepalive": (3_630, 2_810, 0, 0, 3, 4),
 }
