@@ -27,12 +27,14 @@ class TrafficSampler:
         self._path = context.config.node.runtime_dir / HOURLY_STATS_FILE
         self._samples = load_traffic_samples(self._path)
         self._totals: list[int] = []
+        self._ticked_at = self._samples[-1].at if self._samples else 0
 
     def tick(self, now: int) -> None:
         """Add a sample if one is due at the Unix time `now`, and drop those outside the last hour."""
         context, samples = self._context, self._samples
-        if samples and 0 <= now - samples[-1].at < TRAFFIC_SAMPLE_INTERVAL_S:
+        if 0 <= now - self._ticked_at < TRAFFIC_SAMPLE_INTERVAL_S:
             return
+        self._ticked_at = now
         if context.config.control.http is None and not self._path.with_name(CONSOLE_PORT_FILE).exists():
             return
         totals = [context.tables.process_table.counter_total(column) for column in _COUNTERS]
