@@ -1,4 +1,4 @@
-"""What all parts of the service share: the provider's settings, and the names of what `[service]` declares."""
+"""The base of the service's parts, with the provider's settings and the names of its profiles and its table."""
 
 from __future__ import annotations
 

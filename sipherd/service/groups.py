@@ -1,4 +1,4 @@
-"""Ring groups and hunt groups. A group is a user whose setting `members` names colleagues."""
+"""Ring groups and hunt groups. A group is a user whose setting `members` names users of its tenant."""
 
 from __future__ import annotations
 

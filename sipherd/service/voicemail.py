@@ -25,7 +25,7 @@ class Voicemail(ServiceBase):
         return bool(user.settings.voicemail) and self.has_gateways(request, "voicemail")
 
     async def call_voicemail(self, request: sipherd.Request, callee: sipherd.User, reason: str) -> None:
-        """Let the caller leave a message, or else reject the call. `reason` is that of Diversion (RFC 5806)."""
+        """Relay a call to voicemail, or else reject it. `reason` is that of Diversion (RFC 5806)."""
         if not self.has_mailbox(request, callee):
             request.reply(486 if reason in ("user-busy", "do-not-disturb") else 480)
             return
