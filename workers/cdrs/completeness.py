@@ -73,6 +73,7 @@ class Obstacle(NamedTuple):
 
     text: str
     is_passing: bool = False
+    since_ms: int = 0  # only calls that have ended after this time may be missing
 
 
 def format_time(time_ms: int) -> str:
@@ -160,7 +161,8 @@ def _explain_incomplete_source(node: int, source: Source, now_ms: int, why_outda
         return Obstacle(describe_disk_error(source))
     if not source.complete_until_ms:
         return Obstacle(f"node {node} has not read all its CDR files yet", is_passing=True)
-    return Obstacle(f"node {node} has yet to write or copy CDRs that may end after {until}", is_passing=True)
+    text = f"node {node} has yet to write or copy CDRs that may end after {until}"
+    return Obstacle(text, is_passing=True, since_ms=source.complete_until_ms)
 
 
 def describe_disk_error(source: Source) -> str:

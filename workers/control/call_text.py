@@ -41,13 +41,13 @@ _CALLEE_CAUSES: Final = ("busy", "declined", "no_answer")
 _MALFORMED: Final = (AttributeError, LookupError, TypeError, ValueError)  # the JSON may come from another node
 
 
-def describe_call_summary(event: HistoryEvent) -> list[str]:
-    """Return the clauses that follow the outcome of a call."""
+def describe_call_summary(event: HistoryEvent, min_loss_percent: float = 0) -> list[str]:
+    """Return the clauses that follow the outcome of a call. RTP with less loss than the minimum is not mentioned."""
     clauses = [_describe_end(event)]
     if attempts := list_failed_attempts(event):
         clauses.append("tried " + ", ".join(f"{name}: {result}" for name, result in attempts))
     with suppress(*_MALFORMED):
-        clauses += _describe_audio(orjson.loads(event.media or b"{}"))
+        clauses += _describe_audio(orjson.loads(event.media or b"{}"), min_loss_percent)
     return [clause for clause in clauses if clause]
 
 
@@ -111,7 +111,7 @@ def _describe_end(event: HistoryEvent) -> str:
     return f"{ending} (Reason: {header})" if header else ending
 
 
-def _describe_audio(media: dict[str, Any]) -> list[str]:
+def _describe_audio(media: dict[str, Any], min_loss_percent: float) -> list[str]:
     clauses = [
         f"audio from {party} to {_OTHER_PARTY[party]} stopped about {seconds:,} s after the answer"
         for party, seconds in media.get("stopped", {}).items()
@@ -120,6 +120,7 @@ def _describe_audio(media: dict[str, Any]) -> list[str]:
         clauses.append("the call ended on hold")
     for party in _OTHER_PARTY:
         sent = media.get(party, {})
-        if measures := [pattern.format(sent[name]) for name, pattern in _AUDIO_MEASURES.items() if name in sent]:
+        measures = [pattern.format(sent[name]) for name, pattern in _AUDIO_MEASURES.items() if name in sent]
+        if measures and sent.get("lost_percent", 0) >= min_loss_percent:
             clauses.append(f"RTP from the {party}: {', '.join(measures)}")
     return clauses

@@ -105,6 +105,10 @@ class HistoryEventFormatter:
         """Format a Unix time."""
         return format_clock_time(seconds)
 
+    def format_summary(self, event: HistoryEvent) -> str:
+        """Format the clauses that follow the outcome of a call."""
+        return "".join(f"; {self.format_text(clause.encode())}" for clause in describe_call_summary(event))
+
 
 PLAIN_TEXT_FORMATTER: Final = HistoryEventFormatter()
 
@@ -136,7 +140,7 @@ def format_event_sentence(
         sentence = f"event {event.kind}"
     if event.occurrences > 1:
         sentence += f", {event.occurrences} times since {formatter.format_time(event.at_ms // 1_000)}"
-    sentence += "".join(f"; {formatter.format_text(clause.encode())}" for clause in describe_call_summary(event))
+    sentence += formatter.format_summary(event)
     if event.kind != EventKind.CALL and normalize_search_term(search_term) != normalize_search_term(event.user):
         return f"{formatter.format_search_term(event.user)}: {sentence}"
     return sentence

@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from workers.control.commands import CommandRegistry
+from workers.control.console.labels import SettingLabels
 from workers.control.console.rendering import ENVIRONMENT, HTML
 from workers.control.console.visit import ACTIONS, PAGES, Done, Form, Redirect, View, Visit
 from workers.control.operations import access
@@ -123,12 +124,14 @@ class _Exchange:
 
     def _render(self, view: View, url: str, status: HTTPStatus) -> WebResponse:
         context, operator = self._context, self._request.operator
+        labels = SettingLabels(context.resources)
         shared = {
             "operator": operator,
             "may_sell": access.may_sell(operator),
             "has_database": context.has_database,
             "tracks_calls": context.config.dialog.enabled,
-            "name_field": partial(_name_field, context),
+            "name_field": labels.name_field,
+            "name_settings": labels.name_settings,
             "node_id": context.config.node.id,
             "csrf": self._request.csrf_token,
             "page_url": url if _has_page(url) else "/",
@@ -139,13 +142,6 @@ class _Exchange:
         return WebResponse(
             status, ENVIRONMENT.get_template(view.template).render(shared | view.variables).encode(), HTML
         )
-
-
-def _name_field(context: OperationContext, field: str) -> str:
-    """Return the label of a field in the change log, such as `settings.forward_always`."""
-    name = field.removeprefix("settings.")
-    title = context.resources.setting_fields.get(name, {}).get("title") if name != field else None
-    return title or name.replace("_", " ").capitalize()
 
 
 def _has_page(url: str) -> bool:

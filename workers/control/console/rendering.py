@@ -31,6 +31,7 @@ _CONTENT_TYPES: Final = {
 _MISLEADING: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 _LAST_SHOWN_S: Final = 253_000_000_000
 _E164: Final = re.compile(r"\+[1-9][0-9]{6,14}")
+_DIALLED: Final = re.compile(r"\+?[0-9]{7,}|\*[0-9*#+]+")
 _PAST_TENSES: Final = {
     "add": "Added",
     "change": "Changed",
@@ -40,6 +41,7 @@ _PAST_TENSES: Final = {
 }
 _NOUNS: Final = {"user": "customer", "alias": "number", "gateway": "carrier"}
 _COMMAND_TEXTS: Final = {
+    "audit_note": "Noted",
     "dlg_end_dlg": "Ended a call",
     "dr_gw_status": "Enabled or disabled carrier",
     "spending_reset": "Reset the spending",
@@ -120,6 +122,11 @@ def _format_party(address: str) -> str:
     return _format_number(address.rpartition("@")[0] or address)
 
 
+def _format_address(address: str) -> str:
+    """Return a phone number or a star code without its host, and any other `user@domain` unchanged."""
+    return _format_party(address) if _DIALLED.fullmatch(address.rpartition("@")[0] or address) else address
+
+
 def _describe_action(action: str) -> str:
     """Return an action of the change log, such as `add alias` or a command's name, in the past tense."""
     verb, _, noun = action.partition(" ")
@@ -154,6 +161,7 @@ ENVIRONMENT.filters |= {
     "duration": lambda seconds: format_duration(round(seconds)),
     "value": format_value,
     "number": _format_number,
+    "address": _format_address,
     "party": _format_party,
     "action": _describe_action,
     "counted": _count,

@@ -67,7 +67,7 @@ class Carrier(Result):
     registration: str
     """The state of our registration with it; empty if it needs none."""
     shares: dict[str, str]
-    """By gateway set: its share of the calls while all members are up, or its rank."""
+    """By gateway set: its share of the calls while all members are up, its rank, or `by price` with a rate deck."""
     calls: int
     call_limit: int | None
     is_configured: bool
@@ -105,7 +105,7 @@ def get_carrier(context: OperationContext, name: CarrierName) -> Carrier:
 
 
 def enable_carrier(context: OperationContext, name: CarrierName) -> None:
-    """Let a disabled gateway take calls again, on all nodes."""
+    """Send calls to a disabled gateway again, on all nodes."""
     access.require_server_changes(context.operator)
     context.run("dr_gw_status", gw_id=name, status="1")
 
@@ -145,7 +145,7 @@ def describe_carriers(context: OperationContext, failures: FailureReport) -> lis
             "registration": _describe_registration(
                 context, registrations.get((entry.aor, entry.registrar or entry.uri))
             ),
-            "shares": shares[name],
+            "shares": dict.fromkeys(shares[name], "by price") if deck else shares[name],
             "call_limit": gateway["most_calls"],
             "is_configured": name in configured,
             "quality": {"since": report["since"], **quality.get(name, {})},

@@ -29,6 +29,7 @@ from workers.system.clocks import wall_ms
 from workers.system.iso_times import parse_time_ms
 
 MAX_EXPORTED_CALLS: Final = 500_000  # the file is built in memory
+_USUAL_DELAY_MS: Final = 30_000  # a period without an end always lacks its last seconds
 _CURSOR: Final = re.compile(r"([0-9]{1,15})\.([0-9]{1,9})")  # an end in ms, and how many calls with it were returned
 _CONTENT_TYPES: Final = {
     "csv": "text/csv; charset=utf-8",
@@ -166,6 +167,7 @@ class _Search:
         from_ms, to_ms = max(_parse_time("from", filters.start) or 0, after_ms), _parse_time("to", filters.to)
         self._query: CdrQuery | None = copies.query(from_ms, to_ms)
         end_ms = wall_ms() if to_ms is None else to_ms
+        self._expected_until_ms = end_ms - _USUAL_DELAY_MS if to_ms is None else end_ms
         created_ms = 0 if filters.earlier_users else _read_creation_ms(context, self._selection)
         if from_ms < created_ms and any(copies.query(from_ms, min(created_ms, end_ms)).read(self._selection)):
             self._notes.append("an earlier user had this name; `earlier_users` includes that user's calls")
@@ -178,7 +180,8 @@ class _Search:
     @property
     def problems(self) -> list[str]:
         """Why calls may be missing. It is complete only after they have been read."""
-        return [each.text for each in (self._query.obstacles if self._query else ())] + self._notes
+        obstacles = self._query.obstacles if self._query else ()
+        return [each.text for each in obstacles if each.since_ms < self._expected_until_ms] + self._notes
 
 
 @contextmanager

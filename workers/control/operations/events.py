@@ -14,6 +14,7 @@ from proxy.features.auth.directory_records import is_public_number
 from proxy.limits.causes import remedy_for
 from proxy.shm.event_ring import strip_port
 from proxy.shm.history import CallAndRegistrationHistory, EventCategory, EventKind, HistoryEvent
+from workers.control.call_text import describe_call_summary
 from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.commands.history import describe_history_event
 from workers.control.event_text import HistoryEventFormatter, format_clock_time, format_event_sentence
@@ -21,6 +22,7 @@ from workers.control.operations.results import Result
 
 _MARK: Final = "\0"  # surrounds the index of a part in a sentence
 _WITHHELD: Final = b"a withheld number"
+_AUDIBLE_LOSS_PERCENT: Final = 1
 _OUTSIDER: Final = b"an outside party"
 
 
@@ -42,6 +44,8 @@ class Event(Result):
     kind: str
     text: str
     parts: list[TextPart] = Field(exclude=True, default_factory=list)
+    details: list[str]
+    """How a call ended, which attempts failed, and what was wrong with its audio."""
     call_id: str
     is_failure: bool
     cause: str
@@ -73,6 +77,9 @@ class _PartCollector(HistoryEventFormatter):
     def format_time(self, seconds: int) -> str:
         return self._add(format_clock_time(seconds), time=seconds)
 
+    def format_summary(self, _event: HistoryEvent) -> str:
+        return ""  # see `Event.details`
+
     def split(self, sentence: str) -> list[TextPart]:
         """Return the parts of a sentence that was formatted with this object."""
         return [
@@ -96,6 +103,7 @@ def describe_event(history: CallAndRegistrationHistory, event: HistoryEvent, sub
         kind=EventKind(event.kind).name.lower() if event.kind in list(EventKind) else "",
         text="".join(part.text for part in parts),
         parts=parts,
+        details=describe_call_summary(event, _AUDIBLE_LOSS_PERCENT),
         call_id=bytes_to_json_safe_str(event.call_id),
         is_failure=event.category == EventCategory.FAILURES,
         cause=bytes_to_json_safe_str(event.cause),

@@ -104,6 +104,8 @@ class _AccountSearch:
 
     def find(self) -> Iterator[Match]:
         """Yield the exact matches, or else those of parts of names and numbers."""
+        if self._domain and self._tenant not in ("", self._domain):
+            return
         if _is_ip_address(self._name):
             yield from self._find_trunks(self._name.strip("[]"))
         elif exact := [*self._find_exact_users()]:
@@ -127,8 +129,6 @@ class _AccountSearch:
         if not owners and (owner := find_number_owner(self._connection, self._meanings, self._domain)):
             name, _, domain = owner.rpartition("@")
             owners[name, domain] = self._meanings[min(1, len(self._meanings) - 1)]
-        if self._domain and self._tenant not in ("", self._domain):
-            return
         yield from self._describe_owners(owners, is_exact)
 
     def _find_by_digits(self, digits: str) -> Iterator[Match]:

@@ -104,7 +104,7 @@ def test_phone_is_found_by_any_notation_of_its_number(context, timekeeper):
     for written in ("030 555100", "+49 30 555100", "555100", "4930555100"):
         text = visible_text(page(context, q=written))
         assert "4930555100" in text
-        assert f"called {BOB.decode()}" in text
+        assert "called 4930111222" in text
         assert CommandRegistry(context).call("history", [written])["events"]
     timekeeper.record_event(CALL._replace(user=b"4940555100@example.com", call_id=b"c2@x", code=486))
     assert "Numbers in the history" in page(context, q="555100")
@@ -137,7 +137,7 @@ def test_links_are_escaped_and_made_only_for_searchable_names(context, timekeepe
     limit = rejection_sources.REJECTED_BY_CALL_LIMIT + b"trunk"
     timekeeper.record_event(CALL._replace(user=b'+1&"<@x', transferred_by=b"c@x", code=486, rejected_by=limit))
     html = page(context, q="c1@x")
-    assert '<a href="/search?q=%2B1%26%22%3C%40x">+1&amp;&#34;&lt;@x</a>' in html
+    assert '<a href="/search?q=%2B1%26%22%3C%40x" title="+1&amp;&#34;&lt;@x">+1&amp;&#34;&lt;@x</a>' in html
     assert ('href="/search?q=c%40x"' in html, "q=trunk" in html, "trunk" in html) == (True, False, True)
 
 
@@ -172,7 +172,7 @@ def test_repeated_event_is_ordered_by_last_occurrence(context, timekeeper):
     for path in ("/", "/carriers/north"):
         text = visible_text(page(context, path))
         assert re.findall(r"rejected by gateway \w+ ?: (\d+)", text) == ["403", "404"]
-        assert re.search(f"{show_time(started_at + DAY_S - 120)} (failed )?{ALICE.decode()} called", text)
+        assert re.search(f"{show_time(started_at + DAY_S - 120)} (failed )?4930555100 called", text)
         assert "rejected the last 3 calls" in text
 
 
@@ -548,7 +548,7 @@ def test_command_and_page_show_a_rejection_after_which_another_gateway_answered(
     events = CommandRegistry(context).call("history", ["north"])["events"]
     rejection = 'tried north: 503 "<Full>"'
     assert [rejection in each["event"] for each in events] == [True, True, True, False]
-    assert [visible_text(page(context, path)).count(rejection) for path in ("/carriers/north", "/")] == [3, 2]
+    assert [visible_text(page(context, path)).count(rejection[1:]) for path in ("/carriers/north", "/")] == [3, 2]
     assert 'north rejected the last 3 calls: 503 "<Full>"' in visible_text(page(context))
 
 

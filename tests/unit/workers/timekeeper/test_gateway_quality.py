@@ -9,6 +9,7 @@ from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.console_pages import page, visible_text
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError
+from workers.settings.sections import Config
 from workers.timekeeper.gateway_quality import GatewayQualitySampler
 
 NOW = 1_800_000_000 + 600
@@ -46,8 +47,10 @@ def test_totals_cover_a_day_of_all_nodes_and_timekeepers(context, report):
     (row,) = report(hours=1)["Gateways"]
     assert list(row.values()) == ["north", 4, 1, 25, 60, 800, "503 (2), timeout (1)"]
     assert [hour["attempts"] for hour in report(gateway="north")["Hours"]] == [4] + [1] * 23
+    gateways = {"gateways": {"c": {"members": {"north": {"uri": "sip:192.0.2.8"}}}}}
+    context.config = Config.model_validate(context.config.model_dump(exclude_unset=True) | gateways)
     html = page(context, "/carriers/north")
-    assert ("ASR 89 %" in visible_text(html), html.count("V40z")) == (True, 4 * 24)
+    assert ("(ASR) 89 %" in visible_text(html), html.count("V40z")) == (True, 4 * 24)
 
 
 def test_record_is_removed_a_day_after_its_last_call(context, report):

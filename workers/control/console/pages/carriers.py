@@ -17,7 +17,7 @@ from workers.control.operations.events import without_repeated_remedies
 from workers.provisioning.problems import ApiProblem
 
 MAX_CARRIERS_SHOWN: Final = 200
-_MAX_EVENTS_SHOWN: Final = 30
+_MAX_EVENTS_SHOWN: Final = 15
 _REGISTRATION_S: Final = 600
 
 
@@ -92,7 +92,7 @@ def disable_carrier(visit: Visit, name: str) -> Done:
 
 @action("/carriers/{name}/enable")
 def enable_carrier(visit: Visit, name: str) -> Done:
-    """Let a gateway take calls again."""
+    """Send calls to a gateway again."""
     carriers.enable_carrier(visit.context, name)
     return Done(f"{name} is enabled.")
 
