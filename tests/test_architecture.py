@@ -112,6 +112,7 @@ SUPERVISOR = (
 EXCEPTIONS = {
     ("proxy.features.recording.metadata", "datetime"): "it formats the call's times, and reads no clock",
     ("proxy.api.public.server", "datetime"): "`now()` converts the worker's time, and reads no clock",
+    ("proxy.api.public.callee_state", "datetime"): "it names a field's type, and reads no clock",
     ("proxy.features.spending.budget", "datetime"): "it names a time zone, and reads no clock",
     ("proxy.features.spending.admission", "datetime"): "it converts the worker's time, and reads no clock",
     ("proxy.storage.schema", "sqlalchemy"): (

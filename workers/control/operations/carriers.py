@@ -21,7 +21,6 @@ from workers.control.operations.results import Result
 from workers.provisioning.decks.store import list_decks
 from workers.provisioning.problems import ApiProblem
 from workers.runtime.gateways import GatewayDefinitionSource, GatewaySetsByName, unique_gateway_entries
-from workers.storage.rate_decks import DeckRevision
 from workers.system.clocks import wall_ms
 
 REGISTERED_ELSEWHERE: Final = "see the active node"
@@ -149,7 +148,7 @@ def describe_carriers(context: OperationContext, failures: FailureReport) -> lis
             "call_limit": gateway["most_calls"],
             "is_configured": name in configured,
             "quality": {"since": report["since"], **quality.get(name, {})},
-            "deck": deck and _describe_deck(deck),
+            "deck": deck,
         }
         carriers.append(Carrier.model_validate(gateway | fields))
     return sorted(carriers, key=lambda each: each.state == "up" and not each.has_failed_registration)
@@ -175,16 +174,17 @@ def _read_gateway_sets(context: OperationContext) -> GatewaySetsByName:
     return definitions.gateway_sets
 
 
-def _read_decks(context: OperationContext) -> dict[str, DeckRevision]:
-    with suppress(ApiProblem):  # the carriers' state matters most while the database is down
-        return {each.carrier: each for each in context.read(list_decks)}
-    return {}
-
-
-def _describe_deck(deck: DeckRevision) -> RateDeck:
-    return RateDeck(
-        name=deck.carrier, prefix_count=deck.prefix_count, currency=deck.currency, imported_at_ms=deck.imported_at_ms
-    )
+def _read_decks(context: OperationContext) -> dict[str, RateDeck]:
+    try:
+        decks = context.read(list_decks)
+    except ApiProblem:  # the carriers' state matters most while the database is down
+        return {}
+    return {
+        x.carrier: RateDeck(
+            name=x.carrier, prefix_count=x.prefix_count, currency=x.currency, imported_at_ms=x.imported_at_ms
+        )
+        for x in decks
+    }
 
 
 def _describe_shares(sets: GatewaySetsByName) -> defaultdict[str, dict[str, str]]:
