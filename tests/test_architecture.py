@@ -290,7 +290,7 @@ SHARED_BY_PROCESSES = ("cdrs", "policy", "provisioning", "runtime", "settings", 
 STARTERS = {"workers.process_roles", "workers.start"}
 # These run in the command line or in a fork of the control process, and open the databases with
 # the code of the storage process.
-DATABASE_CLIENTS = ("workers.provisioning.", "workers.control.api.")
+DATABASE_CLIENTS = ("workers.provisioning.", "workers.control.api.", "workers.control.operations.")
 
 
 def import_graph(types: bool = False) -> dict[str, set[str]]:

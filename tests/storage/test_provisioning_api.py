@@ -128,7 +128,7 @@ BAD_REQUESTS = [
     ("GET", "users?offset=5", None, 422, "offset"),
     ("GET", "users/ALICE@example.com", None, 404, ""),
     ("DELETE", "users/bob@example.com", None, 404, ""),
-    ("GET", "calls", None, 404, ""),
+    ("GET", "invoices", None, 404, ""),
     ("DELETE", "users", None, 405, ""),
 ]
 # fmt: on
