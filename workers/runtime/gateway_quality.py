@@ -1,4 +1,4 @@
-"""Call totals per gateway and hour, from which ASR, ACD and PDD follow.
+"""Call totals per gateway and hour, from which ASR, ACD, PDD and the cost follow.
 
 Each node writes one record per gateway into the replicated table of gateway states. So the totals survive a restart,
 every node has those of its peers, and no two nodes count in the same record.
@@ -22,6 +22,7 @@ RANG: Final = "rang"  # attempts that rang or were answered
 PDD_MS: Final = "pdd"  # their total post-dial delay
 ENDED: Final = "ended"  # answered calls that have ended
 DURATION_MS: Final = "ms"  # their total duration
+COST: Final = "cost"  # their total cost, in millionths of the currency unit
 HourlyTotals = dict[int, CallTotals]  # by the Unix time at which the hour begins
 
 

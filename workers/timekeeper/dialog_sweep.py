@@ -16,7 +16,7 @@ from typing import Final
 import orjson
 
 from proxy.dialog.billing.call_detail import format_cdr
-from proxy.dialog.billing.ended_call import add_gateway_durations, awaits_media_statistics
+from proxy.dialog.billing.ended_call import add_gateway_calls, awaits_media_statistics
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
     BYE_PENDING_FLAGS,
@@ -146,7 +146,7 @@ class DialogExpirySweep(DialogSweep):
         if not self._finalize_dialogs(ended):
             self._cdr_retry_at = now + _CDR_WRITE_RETRY_DELAY_S
         elif self._event_history_writer is not None:
-            add_gateway_durations(ended, self._event_history_writer.gateway_durations_ms)
+            add_gateway_calls(ended, self._event_history_writer.gateway_calls)
 
     def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.

@@ -24,12 +24,15 @@ _COUNTER_BY_TOTAL: Final = {
 
 
 class GatewayQualitySampler:
-    """Stores the increase of the workers' gateway counters, and the durations of the calls that have ended."""
+    """Stores the increase of the workers' gateway counters, and the durations and costs of the ended calls."""
 
     def __init__(
-        self, context: ChildProcessContext, durations_ms: dict[bytes, list[int]], list_names: Callable[[], list[bytes]]
+        self,
+        context: ChildProcessContext,
+        ended_calls: dict[bytes, list[tuple[int, int]]],
+        list_names: Callable[[], list[bytes]],
     ) -> None:
-        self._context, self._durations_ms, self._list_names = context, durations_ms, list_names
+        self._context, self._ended_calls, self._list_names = context, ended_calls, list_names
         self._store = GatewayStateStore(context.tables.gateway_states, context.config.node.id, HybridClock())
         self._counters = self._read_counters(range(context.tables.gateways.row_count))
         self._sampled_at = self._expired_hour = 0
@@ -67,10 +70,11 @@ class GatewayQualitySampler:
         counters = self._read_counters(map(self._context.tables.gateways.find_row, self._list_names()))
         increases = {name: totals - self._counters.get(name, Counter()) for name, totals in counters.items()}
         self._counters |= counters
-        for gateways, durations in self._durations_ms.items():
-            ended = {quality.ENDED: len(durations), quality.DURATION_MS: sum(durations)}
+        for gateways, calls in self._ended_calls.items():
+            durations_ms, costs = zip(*calls, strict=True)
+            ended = {quality.ENDED: len(calls), quality.DURATION_MS: sum(durations_ms), quality.COST: sum(costs)}
             increases.setdefault(gateways.rpartition(b" ")[2], Counter()).update(ended)
-        self._durations_ms.clear()
+        self._ended_calls.clear()
         return {name: increase for name, increase in increases.items() if increase}
 
     def _add(self, gateway: bytes, increase: quality.CallTotals, wall_ms: int) -> None:

@@ -84,8 +84,8 @@ class EventHistoryWriter:
         self._retention_hours = settings.history_hours
         self.webhook = WebhookOutboxWriter(process_context)
         self.daily_metrics_sampler = DailyMetricsSampler(process_context)
-        # the durations of ended calls by the CDR's `gateways`, until `GatewayQualitySampler` takes them
-        self.gateway_durations_ms: defaultdict[bytes, list[int]] = defaultdict(list)
+        # the durations and costs of ended calls by the CDR's `gateways`, until `GatewayQualitySampler` takes them
+        self.gateway_calls: defaultdict[bytes, list[tuple[int, int]]] = defaultdict(list)
         self._traffic_sampler = TrafficSampler(process_context)
         self._history: CallAndRegistrationHistory | None = None
         self._next_file_open_attempt_at = self._last_tick_at = 0.0

@@ -74,7 +74,7 @@ def run(process_context: ChildProcessContext) -> int:
     dialogs = DialogMaintenance(process_context, history)
     journal = create_dialog_journal(process_context)
     gateways = GatewayHealthMonitor(process_context, history)
-    gateway_quality = GatewayQualitySampler(process_context, history.gateway_durations_ms, gateways.list_gateway_names)
+    gateway_quality = GatewayQualitySampler(process_context, history.gateway_calls, gateways.list_gateway_names)
     cdr_probe = CdrFileHealthCheck(process_context)
     relay_probe = MediaRelayProbe(process_context)
     relay_trial = RelayTrial(process_context.tables.periodic_task_runs)

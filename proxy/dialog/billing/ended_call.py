@@ -175,14 +175,17 @@ def read_hangup_reason(encoded_dialog: bytes) -> bytes:
     return EMPTY_BYTES if field is None else read_optional_field_value(encoded_dialog, field)
 
 
-def add_gateway_durations(calls: Sequence[DialogView], durations_ms: defaultdict[bytes, list[int]]) -> None:
-    """List the duration of each ended call that a gateway has answered, under the CDR's `gateways`."""
+def add_gateway_calls(calls: Sequence[DialogView], usage: defaultdict[bytes, list[tuple[int, int]]]) -> None:
+    """List the duration in ms and the cost of each call that a gateway has answered, under the CDR's `gateways`."""
     for call in calls:
         record = call.encoded_record
         gateways = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
         # Without a number, a phone has answered after the gateways failed.
         if gateways and read_answered_ms(record) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
-            durations_ms[gateways].append(read_duration_ms(record))
+            duration_ms = read_duration_ms(record)
+            charge = find_answered_charge(record, False)
+            cost = 0 if charge is None or charge.price_source == UNPRICED else charge.rate.cost(duration_ms)
+            usage[gateways].append((duration_ms, cost))
 
 
 def awaits_media_statistics(call: DialogView, now: int) -> bool:

@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from typing import Any, Final
 
+from proxy.dialog.billing.rate import format_amount
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, bytes_to_json_safe_str
 from workers.control.commands.declaration import command
 from workers.control.commands.gateways import GatewayTableCommands
@@ -36,11 +37,12 @@ class GatewayQualityCommands(GatewayTableCommands):
             "asr_percent": "The answer-seizure ratio (ASR).",
             "acd_seconds": "The average duration of the calls that have ended (ACD).",
             "pdd_ms": "The average time from INVITE to ringing or answer (PDD).",
+            "cost": "The cost of the calls that have ended, as a decimal; null if they have cost nothing.",
             "failures": "The three commonest status codes with their counts; timeout means no final response.",
         },
     )
     def gateway_quality(self, gateway: str = "", hours: int = _MAX_HOURS, hourly: bool = False) -> dict[str, Any]:
-        """Show attempts, ASR, ACD, PDD and the commonest failures of the gateways, for the whole cluster."""
+        """Show attempts, ASR, ACD, PDD, cost and the commonest failures of the gateways, for the whole cluster."""
         if not 1 <= hours <= _MAX_HOURS:
             raise CommandError(INVALID_PARAMS, f"hours must be between 1 and {_MAX_HOURS}")
         now = int(time.time())
@@ -71,5 +73,6 @@ def _summarize(totals: quality.CallTotals) -> dict[str, Any]:
         "asr_percent": round(100 * answered / attempts, 1) if attempts else None,
         "acd_seconds": round(totals[quality.DURATION_MS] / ended / 1_000, 1) if ended else None,
         "pdd_ms": round(totals[quality.PDD_MS] / rang) if rang else None,
+        "cost": format_amount(totals[quality.COST]) if totals[quality.COST] else None,
         "failures": ", ".join(f"{code} ({count})" for code, count in (+failures).most_common(_LISTED_FAILURES)),
     }

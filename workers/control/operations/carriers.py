@@ -41,6 +41,7 @@ class Quality(Result):
     asr_percent: float | None = None
     acd_seconds: float | None = None
     pdd_ms: int | None = None
+    cost: str | None = None
     failures: str = ""
 
 

@@ -23,8 +23,8 @@ def report(context, monkeypatch):
 
 def record_calls(context, hours_ago, *results):
     """Start a timekeeper and count calls to north: 200 rings after 800 ms and lasts a minute; 0 is a timeout."""
-    durations, table = {}, context.tables.gateways
-    sampler = GatewayQualitySampler(context, durations, lambda: [b"north", b"south"])
+    ended_calls, table = {}, context.tables.gateways
+    sampler = GatewayQualitySampler(context, ended_calls, lambda: [b"north", b"south"])
     row = table.find_or_allocate_row(b"north", 1)
     for status in results:
         table.increment_counter(row, gateway_table.CALLS_ATTEMPTED_COUNTER)
@@ -32,7 +32,7 @@ def record_calls(context, hours_ago, *results):
             table.increment_counter(row, gateway_table.CALLS_ANSWERED_COUNTER)
             table.increment_counter(row, gateway_table.CALLS_RINGING_OR_ANSWERED_COUNTER)
             table.increment_counter(row, gateway_table.POST_DIAL_DELAY_MS_COUNTER, 800)
-            durations[b"south north"] = [60_000]
+            ended_calls[b"south north"] = [(60_000, 12_500)]
         elif status:
             table.count_failure(row, status)
         sampler.sample((NOW - hours_ago * 3_600) * 1_000)
@@ -45,7 +45,7 @@ def test_totals_cover_a_day_of_all_nodes_and_timekeepers(context, report):
     context.config = with_setting(context.config, "node", "id", 2)
     record_calls(context, 0, 503, 0)
     (row,) = report(hours=1)["Gateways"]
-    assert list(row.values()) == ["north", 4, 1, 25, 60, 800, "503 (2), timeout (1)"]
+    assert list(row.values()) == ["north", 4, 1, 25, 60, 800, "0.0125", "503 (2), timeout (1)"]
     assert [hour["attempts"] for hour in report(gateway="north")["Hours"]] == [4] + [1] * 23
     gateways = {"gateways": {"c": {"members": {"north": {"uri": "sip:192.0.2.8"}}}}}
     context.config = Config.model_validate(context.config.model_dump(exclude_unset=True) | gateways)

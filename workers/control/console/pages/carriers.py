@@ -12,7 +12,7 @@ from workers.control.console.pages.customers import RECENT_ITEMS
 from workers.control.console.rendering import build_url
 from workers.control.console.uploads import list_option_controls, run_import
 from workers.control.console.visit import Done, Form, View, Visit, action, page
-from workers.control.operations import carriers, cdrs, history, imports, records
+from workers.control.operations import carriers, history, imports, records
 from workers.control.operations.events import without_repeated_remedies
 from workers.provisioning.problems import ApiProblem
 
@@ -28,18 +28,9 @@ def list_carriers(visit: Visit) -> View:
     variables = {
         "carriers": items[:MAX_CARRIERS_SHOWN],
         "hidden_count": max(0, len(items) - MAX_CARRIERS_SHOWN),
-        "has_cdrs": visit.context.config.keeps_cdr_copies,
         "measure": format_measure,
     }
     return View("carriers.html", variables)
-
-
-@page("/costs")
-def show_costs(visit: Visit) -> View:
-    """Return the part of a page with today's cost of each carrier, or of one. It reads all of today's CDRs."""
-    filters = {"from": time.strftime("%Y-%m-%d"), "carrier": visit.parameter("carrier") or None, "internal": True}
-    summary = cdrs.sum_cdrs(visit.context, cdrs.CdrFilters.model_validate(filters), "carrier")
-    return View("parts/carrier_costs.html", {"summary": summary})
 
 
 @page("/carriers/{name}")
@@ -52,7 +43,6 @@ def show_carrier(visit: Visit, name: str) -> View:
         "charts": build_quality_charts(carrier, int(time.time())),
         "events": without_repeated_remedies(history.search_history(context, name, _MAX_EVENTS_SHOWN).items),
         "import_options": list_option_controls(imports.RateOptions),
-        "has_cdrs": context.config.keeps_cdr_copies,
         "measure": format_measure,
         "changes": [],
         "record": None,
