@@ -42,7 +42,9 @@ class CdrQuery:
         # A call belongs to the period of its best CDR, whose end may be a whole call away from that of another.
         self._margin_ms = settings.default_timeout * 1_000 + _CDR_DELAY_MS
 
-    def read(self, selection: Selection, on_progress: ProgressHandler = ignore_progress) -> Iterator[list[Call]]:
+    def read(
+        self, selection: Selection, on_progress: ProgressHandler = ignore_progress, batch_size: int | None = None
+    ) -> Iterator[list[Call]]:
         """Yield the selected calls in batches, as `search` does."""
         wider, catalog = self.period.widen(self._margin_ms), self._state.catalog
         names = [
@@ -63,7 +65,7 @@ class CdrQuery:
                         on_progress("Indexing", count, len(names))
                 except OSError as error:
                     self._on_damage(name, error)
-            yield from search(parts, self.period, selection, on_progress)
+            yield from search(parts, self.period, selection, on_progress, batch_size=batch_size)
 
     def _read_uncopied_cdrs(self, period: Period) -> Iterator[tuple[int, bytes]]:
         """Yield the CDRs of this node's files that its copies may lack."""

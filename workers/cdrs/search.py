@@ -32,10 +32,12 @@ def search(
     selection: Selection,
     on_progress: ProgressHandler = ignore_progress,
     duplicates: DuplicateFinder | None = None,
+    batch_size: int | None = None,
 ) -> Iterator[list[Call]]:
     """Yield the selected calls of a period in batches, ordered by end and then by line.
 
-    The parts must also have the CDRs outside the period that may supersede one in it.
+    The parts must also have the CDRs outside the period that may supersede one in it. A small `batch_size` saves
+    work if only the first calls are needed.
     """
     duplicates, choices = duplicates or DuplicateFinder(parts), selection.list_term_choices()
 
@@ -43,7 +45,7 @@ def search(
         return part.count_rows(part.ends.find(piece), choices)
 
     done, total = 0, sum(count_rows(part, period) for part in parts)
-    for piece, parts_with_rows in split_period(parts, period, count_rows, _CALLS_PER_BATCH):
+    for piece, parts_with_rows in split_period(parts, period, count_rows, batch_size or _CALLS_PER_BATCH):
         duplicates.forget_before(piece.from_ms)
         calls = []
         for part in parts_with_rows:

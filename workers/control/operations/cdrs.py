@@ -30,6 +30,7 @@ from workers.system.iso_times import parse_time_ms
 
 MAX_EXPORTED_CALLS: Final = 500_000  # the file is built in memory
 _USUAL_DELAY_MS: Final = 30_000  # a period without an end always lacks its last seconds
+_FIRST_CALLS_PER_BATCH: Final = 250
 _CURSOR: Final = re.compile(r"([0-9]{1,15})\.([0-9]{1,9})")  # an end in ms, and how many calls with it were returned
 _CONTENT_TYPES: Final = {
     "csv": "text/csv; charset=utf-8",
@@ -104,7 +105,7 @@ def list_cdrs(
         raise make_invalid_value_error(("after",), "must be the value of `next` from the previous page")
     after_ms, skipped = int(cursor[1]), int(cursor[2])
     with _reading(context, filters, after_ms) as search:
-        calls = [*islice(chain.from_iterable(search.read()), skipped, skipped + limit + 1)]
+        calls = [*islice(search.read_first(), skipped, skipped + limit + 1)]
     page, next_cursor = calls[:limit], None
     if len(calls) > limit:
         last_ms = page[-1][0]
@@ -129,6 +130,14 @@ def sum_cdrs(
             groups = sum_by(by, totals.add_while_iterating(search.read()))
     described = {name: _describe_totals(each) for name, each in groups.items()}
     return CdrSummary(totals=_describe_totals(totals), groups=described, problems=search.problems)
+
+
+def sum_few_cdrs(context: OperationContext, filters: CdrFilters, max_calls: int) -> CdrTotals | None:
+    """Return the totals of a period; None if it has more than `max_calls` calls, each of which takes time to read."""
+    totals = Totals()
+    with _reading(context, filters) as search:
+        totals.add([*islice(search.read_first(), max_calls + 1)])
+    return _describe_totals(totals) if totals.calls <= max_calls else None
 
 
 def export_cdrs(
@@ -176,6 +185,11 @@ class _Search:
     def read(self) -> Iterable[list[Call]]:
         """Yield the calls in batches."""
         return () if self._query is None else self._query.read(self._selection)
+
+    def read_first(self) -> Iterator[Call]:
+        """Yield the calls, reading only a few ahead."""
+        batches = () if self._query is None else self._query.read(self._selection, batch_size=_FIRST_CALLS_PER_BATCH)
+        return chain.from_iterable(batches)
 
     @property
     def problems(self) -> list[str]:

@@ -15,6 +15,7 @@ from workers.control.operations.tenants import read_tenant_record
 from workers.provisioning.problems import make_invalid_value_error
 
 _PAGE_SIZE: Final = 100
+_MAX_CALLS_SUMMED: Final = 1_000
 _MONTHS_OFFERED: Final = 13
 _MONTH: Final = re.compile(r"(2[0-9]{3})-(0[1-9]|1[0-2])")
 
@@ -58,20 +59,26 @@ def show_month(visit: Visit, account: str) -> View:
         "month": visit.parameter("month") or months[0],
         "number": visit.parameter("number"),
         "after": visit.parameter("after"),
+        "total": visit.parameter("total"),
     }
     return View("cdrs.html", _describe_account(visit, account) | variables)
 
 
 @page("/cdrs/{account}/list")
 def list_month(visit: Visit, account: str) -> View:
-    """Return the part of the page with a month's totals and calls."""
+    """Return the part of the page with a month's calls and totals. Many calls are added up only on request."""
     filters = _build_filters(visit, account, is_internal=not visit.context.operator.tenant)
+    if visit.parameter("total"):
+        totals: cdrs.CdrTotals | None = cdrs.sum_cdrs(visit.context, filters).totals
+    else:
+        totals = cdrs.sum_few_cdrs(visit.context, filters, _MAX_CALLS_SUMMED)
     variables = {
         "account": account,
         "month": visit.parameter("month"),
         "number": visit.parameter("number"),
         "cdrs": cdrs.list_cdrs(visit.context, filters, visit.parameter("after"), _PAGE_SIZE),
-        "totals": cdrs.sum_cdrs(visit.context, filters).totals,
+        "totals": totals,
+        "max_summed": _MAX_CALLS_SUMMED,
         "fields": fields,
         "history_since": time.time() - 3_600 * visit.context.config.control.history_hours,
     }
