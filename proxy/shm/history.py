@@ -43,6 +43,7 @@ MAX_BYTES_PER_TEXT_FIELD: Final = history_codec.MAX_TEXT_BYTES
 # A search examines at most this many events beyond those that it returns, because a busy number may share its key.
 _MAX_SKIPPED_EVENTS: Final = 5_000
 _MAX_EVENTS_PER_SUFFIX: Final = 1_000
+_MAX_EVENTS_PER_CALL_KEY: Final = 1_000  # a search for "101" as a Call-ID also meets every event of that extension
 _MAX_SCANNED_BYTES: Final = 64 << 20  # the newest part of the history, in which a few last digits are searched for
 # recent events of a user that are checked for duplicates
 MAX_EVENTS_TO_CHECK_FOR_DUPLICATES: Final = 16
@@ -413,7 +414,7 @@ class CallAndRegistrationHistory:
     def events_of_call(self, call_id: bytes) -> Iterator[HistoryEvent]:
         """Yield the events with a Call-ID, newest first, also those that a repeat has replaced."""
         call_id = call_id[:MAX_BYTES_PER_TEXT_FIELD]
-        events = self._find_events(make_name_key(call_id), call_id) if call_id else ()
+        events = islice(self._find_events(make_name_key(call_id), call_id), _MAX_EVENTS_PER_CALL_KEY if call_id else 0)
         return (each._replace(occurrences=each.occurrences or 1) for each in events if each.call_id == call_id)
 
     def newest_events_in_category(self, category: EventCategory, gateway: bytes = b"") -> Iterator[HistoryEvent]:

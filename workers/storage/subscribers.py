@@ -63,9 +63,10 @@ UNSERVED_DOMAIN_REMEDY: Final = "add it to [node] domains or to the table domain
 CREDENTIAL_COLUMNS: Final = ("password", *DIGEST_HEX_LENGTH_BY_COLUMN)
 
 _subscriber_columns = schema.subscriber_table.c
+# The order makes SQLite use the index that has the domain, so that it does not read every tenant's row of an extension.
 _SELECT_USER: Final = ALL_SUBSCRIBERS_QUERY.where(
     _subscriber_columns.username == bindparam("name"), build_domain_condition(_subscriber_columns.domain)
-)
+).order_by(_subscriber_columns.domain)
 _LOCK_USERS: Final = ALL_SUBSCRIBERS_QUERY.where(
     _subscriber_columns.username.in_(bindparam("names", expanding=True))
 ).with_for_update()

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.dialog.billing.call_accounts import read_parties, select_live_calls
 from proxy.dialog.billing.call_detail import decode_utf8_for_json
+from proxy.dialog.billing.ended_call import encode_call_event
 from proxy.dialog.encoding.optional_fields import CALLED_USER_FIELD, EMERGENCY_FIELD
 from proxy.dialog.view import DialogView
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.event_ring import normalize_search_term
+from proxy.shm.history import HistoryEvent
 from workers.control.activity.events import make_account_key
 
 if TYPE_CHECKING:
@@ -56,6 +60,16 @@ def find_live_call(process_context: ChildProcessContext, call_id: str) -> LiveCa
     rows = [row for batch in _scan_dialogs(process_context) for row in batch if row[0].startswith(prefix)]
     calls = select_live_calls(rows, b"")
     return _describe_call(DialogView(*min(calls)[1:])) if calls else None
+
+
+def search_live_calls(process_context: ChildProcessContext, text: str, limit: int) -> list[LiveCall]:
+    """Return the newest calls of a number, an address of record, an IP address or a Call-ID."""
+    term = text.strip().encode(errors="replace")
+    part = normalize_search_term(term)
+    rows = [row for batch in _scan_dialogs(process_context) for row in batch if part in row[0] or part in row[1]]
+    calls = (DialogView(key, record) for _, key, record in sorted(select_live_calls(rows, b""), reverse=True))
+    found = (call for call in calls if HistoryEvent.decode(encode_call_event(call, 0)).matches_search(term))
+    return [*map(_describe_call, islice(found, limit))]
 
 
 def _scan_dialogs(process_context: ChildProcessContext) -> Iterator[list[tuple[bytes, bytes]]]:

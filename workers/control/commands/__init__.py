@@ -335,6 +335,8 @@ def _resolve_command(name: str, commands: dict[str, Callable[..., Any]]) -> Call
     Both spellings are accepted: `dlg_list`, as before OpenSIPS 4, and `dialog:list`, as in OpenSIPS
     4.
     """
+    if name in commands:  # a page of the console may call a command for each of its rows
+        return commands[name]
     by_opensips4_name = {_opensips4_name(command, method): command for command, method in commands.items()}
     return commands.get(by_opensips4_name.get(name, name.rpartition(":")[2]))
 

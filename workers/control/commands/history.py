@@ -220,13 +220,14 @@ class HistoryCommands(GatewayTableCommands):
         """
         aor_filter, location = about.strip().lower().encode(), self._process_context.tables.location
         online: list[bytes] = []
-        rows = [*self._unregistered_phones(aor_filter)]
+        rows: list[dict[str, Any]] = []
         for records in iter_batches(location.scan, RECORDS_PER_TABLE_SCAN_BATCH):
             matching = [record for record in records if aor_filter in record[0].lower()] if aor_filter else records
             aors, others = split_by_reachability(matching, self._flow_tables)
             online += aors
             rows += self._format_phones(others)
             self._process_context.heartbeat()
+        rows += self._unregistered_phones(aor_filter, set(online))
         counts = {state: sum(row["state"] == state for row in rows) for state in PHONE_STATE_ORDER}
         counts[PHONE_STATE_REACHABLE] += len(online)
         rows += self._format_phones((aor, location.read(aor) or b"") for aor in heapq.nsmallest(max(1, count), online))
@@ -261,7 +262,7 @@ class HistoryCommands(GatewayTableCommands):
             "agent": bytes_to_json_safe_str(binding.user_agent),
         }
 
-    def _unregistered_phones(self, aor_filter: bytes) -> Iterator[dict[str, Any]]:
+    def _unregistered_phones(self, aor_filter: bytes, online: set[bytes]) -> Iterator[dict[str, Any]]:
         """Yield a `phone_list` row for each AoR with this text that is in the event history but is not registered.
 
         A row describes the AoR's most recent loss of registration or failed attempt.
@@ -270,7 +271,7 @@ class HistoryCommands(GatewayTableCommands):
         location = self._process_context.tables.location
 
         def is_wanted(aor: bytes) -> bool:
-            if aor_filter not in aor.lower():
+            if aor in online or aor_filter not in aor.lower():
                 return False
             record = location.read(aor)
             return record is None or count_bindings_without_tombstones(record, max(binding_count(record), 0)) == 0

@@ -31,6 +31,7 @@ from workers.provisioning.problems import ApiProblem
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
 _MAX_TRACED_CALLS: Final = 20
+_MAX_FOUND_CALLS: Final = 20
 _MAX_PROFILE_VALUES: Final = 10  # of each profile
 
 
@@ -111,20 +112,10 @@ def list_calls(context: OperationContext, account: Account = "", limit: PageSize
 
 
 def find_calls(context: OperationContext, text: str) -> ActiveCalls:
-    """Return the calls in progress of an outside number, an IP address or a gateway."""
+    """Return the newest calls in progress of an outside number or an IP address. Older ones are not counted."""
     access.require_all_tenants(context.operator)
-    dialogs = context.show("dlg_find", text).get("Dialogs", ())
-    items = [
-        ActiveCall(
-            call_id=each["callid"],
-            caller=each.get("account") or each["from_uri"].partition(":")[2],
-            callee=each["to_uri"].partition(":")[2],
-            started_at=each["timestart"],
-            answered_at=each["timestart"],
-        )
-        for each in dialogs[:DEFAULT_PAGE_SIZE]
-    ]
-    return ActiveCalls(items=items, total=len(dialogs))
+    calls = live_calls.search_live_calls(context.process, text, _MAX_FOUND_CALLS)
+    return ActiveCalls(items=[_describe_active_call(context, each) for each in calls], total=len(calls))
 
 
 def list_traced_calls(context: OperationContext) -> list[ActiveCall]:

@@ -16,7 +16,7 @@ from workers.control.commands.command import bytes_to_json_safe_str
 from workers.control.operations.events import Event, describe_event
 from workers.control.operations.results import Result
 
-MAX_EVENTS_SCANNED: Final = 3_000  # of each category
+MAX_EVENTS_SCANNED: Final = 1_500  # of each category; the overview reads them every five seconds
 MAX_GROUPS: Final = 30
 _EXAMPLES_PER_CAUSE: Final = 2
 _DAY_MS: Final = 86_400_000

@@ -167,7 +167,7 @@ class _AccountSearch:
                 yield _describe_user(row)
 
     def _read_users(self, *conditions: user_queries.Condition) -> list[RowMapping]:
-        return [*user_queries.read_users(self._connection, self._tenant, conditions, MAX_MATCHES + 1)]
+        return user_queries.read_users(self._connection, self._tenant, conditions, MAX_MATCHES + 1)
 
     def _describe_owners(self, owners: dict[UserAddress, str], is_exact: bool) -> Iterator[Match]:
         for user, number in owners.items():

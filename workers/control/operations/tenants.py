@@ -105,22 +105,29 @@ def get_tenant_state(context: OperationContext, domain: Domain) -> TenantState:
     """Show a tenant with its groups, the settings that its users inherit, its spending and its calls."""
     domain = domain.lower().removesuffix(".")
     tenant = read_tenant_record(context, domain)
-    user_count = context.read(lambda connection: user_queries.count_users(connection, domain))
-    is_served = context.read(lambda each: list_served_domains(each, context.config)).is_local_host(domain.encode())
-    if not (is_served or user_count or records.find_record(context, _TENANTS, domain)):
+    # Each query by domain reads the whole table, so a small tenant's users are read only once.
+    rows = context.read(lambda connection: user_queries.read_users(connection, domain, [], _MAX_USERS_SUMMED + 1))
+    user_count, is_large = len(rows), len(rows) > _MAX_USERS_SUMMED
+    if is_large:
+        user_count = context.read(lambda connection: user_queries.count_users(connection, domain))
+    if not (rows or records.find_record(context, _TENANTS, domain) or _is_served(context, domain)):
         raise access.make_not_found_error(domain)
     settings = describe_settings(context, tenant["settings"])
     cap = next((each.value for each in settings if each.name == "tenant_daily_cents"), None)
-    spending = _read_tenant_spending(context, domain, cap, user_count)
+    spending = _read_tenant_spending(context, domain, cap, rows)
     return TenantState(
         tenant=tenant,
         user_count=user_count,
         notes=[*_list_notes(context, tenant, spending)],
-        groups=context.read(lambda connection: _list_groups(connection, domain)),
+        groups=_list_groups(context.read(partial(_read_group_rows, domain)) if is_large else rows),
         settings=settings,
         spending=spending,
         calls=list_calls(context, domain, _MAX_CALLS),
     )
+
+
+def _is_served(context: OperationContext, domain: str) -> bool:
+    return context.read(lambda each: list_served_domains(each, context.config)).is_local_host(domain.encode())
 
 
 def _list_notes(context: OperationContext, tenant: RecordJson, spending: Spending | None) -> Iterator[str]:
@@ -129,10 +136,14 @@ def _list_notes(context: OperationContext, tenant: RecordJson, spending: Spendin
         yield "No user or group has the main number, so calls to it fail. Add it to the numbers of one of them."
 
 
-def _list_groups(connection: Connection, domain: str) -> list[Group]:
+def _read_group_rows(domain: str, connection: Connection) -> list[RowMapping]:
     condition = user_queries.match_own_setting(connection, ["members"])
+    return user_queries.read_users(connection, domain, [condition], _MAX_GROUPS)
+
+
+def _list_groups(rows: list[RowMapping]) -> list[Group]:
     groups = []
-    for row in user_queries.read_users(connection, domain, [condition], _MAX_GROUPS):
+    for row in rows:
         settings = _read_own_settings(row)
         if isinstance(members := settings.get("members"), list) and members:
             name, is_hunt_group = column_text(row.get("display_name")), bool(settings.get("hunt"))
@@ -141,13 +152,14 @@ def _list_groups(connection: Connection, domain: str) -> list[Group]:
     return groups
 
 
-def _read_tenant_spending(context: OperationContext, domain: str, cap: object, user_count: int) -> Spending | None:
+def _read_tenant_spending(
+    context: OperationContext, domain: str, cap: object, rows: list[RowMapping]
+) -> Spending | None:
     """Return a tenant's total. The server counts one only for a tenant with a cap, so the others' users are added."""
     if (spending := read_spending(context, domain, cap)) is None or spending.cap is not None:
         return spending
-    if user_count > _MAX_USERS_SUMMED:
+    if len(rows) > _MAX_USERS_SUMMED:
         return None
-    rows = context.read(lambda connection: user_queries.read_users(connection, domain, [], _MAX_USERS_SUMMED))
     total = sum((Decimal(_read_spent(context, "@".join(address_in_row(row)))) for row in rows), Decimal("0.00"))
     return Spending(spent=str(total), cap=None)
 
@@ -209,7 +221,7 @@ def reset_user_settings(
 
 def _read_users_with(domain: str, setting: str, after: str, connection: Connection) -> Sequence[RowMapping]:
     condition = user_queries.match_own_setting(connection, [setting])
-    return user_queries.read_users(connection, domain, [condition], MAX_RECORDS_PER_BATCH_REQUEST, after)
+    return user_queries.read_next_users(connection, domain, condition, after, MAX_RECORDS_PER_BATCH_REQUEST)
 
 
 def _read_own_settings(row: RowMapping) -> dict[str, Any]:

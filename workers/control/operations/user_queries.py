@@ -19,11 +19,20 @@ _tenants: Final = schema.tenants_table.c
 Condition = ColumnElement[bool]
 
 
-def read_users(
-    connection: Connection, tenant: str, conditions: Sequence[Condition], limit: int, after: str = ""
+def read_users(connection: Connection, tenant: str, conditions: Sequence[Condition], limit: int) -> list[RowMapping]:
+    """Return any `limit` rows that meet all conditions, sorted by name. An empty tenant stands for all.
+
+    With ORDER BY, the database would read the whole table in the order of its index, which takes five times as long.
+    """
+    query = ALL_SUBSCRIBERS_QUERY.where(*in_tenant(_users.domain, tenant or None), *conditions)
+    return sorted(connection.execute(query.limit(limit)).mappings(), key=address_in_row)
+
+
+def read_next_users(
+    connection: Connection, tenant: str, condition: Condition, after: str, limit: int
 ) -> Sequence[RowMapping]:
-    """Return the rows that meet all conditions and follow the id `after`, by name. An empty tenant stands for all."""
-    query = ALL_SUBSCRIBERS_QUERY.where(*conditions, *in_tenant(_users.domain, tenant or None))
+    """Return the first of a tenant's rows that meet a condition and follow the id `after`, by name."""
+    query = ALL_SUBSCRIBERS_QUERY.where(*in_tenant(_users.domain, tenant), condition)
     if after:
         name, _, domain = after.rpartition("@")
         query = query.where(_users.username >= name, or_(_users.username > name, _users.domain > domain))

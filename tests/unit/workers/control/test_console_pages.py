@@ -19,6 +19,7 @@ from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from tests.support.workers.console_pages import page, visible_text
 from tests.support.workers.control_client import OPERATOR
 from workers.control import console
+from workers.control.activity.live_calls import LiveCall
 from workers.control.commands import CommandRegistry
 from workers.control.console.charts import DAY, build_day_charts, build_hour_charts, svg_path
 from workers.control.console.ladder import build_ladder
@@ -330,11 +331,12 @@ def test_history_is_limited_to_newest_events(context, timekeeper, monkeypatch):
     assert visible_text(page(context, q="777888")).count("777888@x") == 2
 
 
-def test_read_only_page_has_no_buttons(context):
-    call = {"callid": "c", "timestart": 0, "account": "", "from_uri": "", "to_uri": ""}
+def test_read_only_page_has_no_buttons(context, monkeypatch):
+    call = LiveCall("1", "c", "", "", frozenset(), 0, 0, "", False)
+    monkeypatch.setattr("workers.control.activity.live_calls.search_live_calls", lambda *_: [call])
     for access, buttons in (("full", ["End", "Disable"]), ("support", ["End"]), ("read-only", [])):
         operator = OPERATOR._replace(access=access)
-        html = page(context, results={"dlg_find": {"Dialogs": [call]}}, operator=operator, q="x")
+        html = page(context, operator=operator, q="x")
         assert "Ringing" in html
         assert re.findall(r">(End|Disable)<", html + page(context, "/carriers/north", operator=operator)) == buttons
 
