@@ -96,3 +96,9 @@ def test_double_overload_drops_no_established_call():
     assert report["refreshes"] > 100
     assert report["shed"]["invites"] > 0
     assert report["shed"]["answered"] > 0
+
+
+def test_console_benchmark_times_every_page():
+    sizes = ("--users", 1_500, "--calls", 100, "--events", 3_000, "--cdrs", 6_000)
+    report = run("speed.console", *sizes, "--rounds", 1, "--limit-ms", 600_000)
+    assert (report["registered"], report["calls"], report["untimed_pages"]) == (1_500, 100, [])

@@ -1,0 +1,52 @@
+"""A member of staff without a browser."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection
+from http.cookies import SimpleCookie
+from urllib.parse import urlencode
+
+from loadtests.nodes.servers import PASSWORD, ServerFailed
+from workers.control.web.exchange import API_PATH
+
+
+class ConsoleClient:
+    """Logs in to the console. For the REST API, it sends the account's name as its token."""
+
+    def __init__(self, port: int, name: str) -> None:
+        self._port, self._name, self._cookies = port, name, SimpleCookie()
+        self._csrf = _find_csrf_token(self.request("GET", "/login"))
+        fields = {"name": name, "password": PASSWORD, "next": "/changes"}
+        self._csrf = _find_csrf_token(self.request("POST", "/login", self.encode_form(fields)))
+
+    def encode_form(self, fields: dict[str, str]) -> bytes:
+        """Return the body of a form."""
+        return urlencode({"csrf": self._csrf, **fields}).encode()
+
+    def request(self, method: str, url: str, body: bytes | None = None) -> bytes:
+        """Return the body of the response, after any redirect. Raise ServerFailed for an error."""
+        headers = {
+            "Cookie": "; ".join(f"{name}={each.value}" for name, each in self._cookies.items()),
+            "Content-Type": "application/x-www-form-urlencoded",
+            "Origin": f"http://127.0.0.1:{self._port}",
+        }
+        if url.startswith(API_PATH):
+            headers = {"Authorization": f"Bearer token-{self._name}"}
+        with closing(HTTPConnection("127.0.0.1", self._port, timeout=300)) as connection:
+            connection.request(method, url, body, headers)
+            response = connection.getresponse()
+            content = response.read()
+        for cookie in response.headers.get_all("Set-Cookie", []):
+            self._cookies.load(cookie)
+        if response.status >= HTTPStatus.BAD_REQUEST:
+            raise ServerFailed(f"{method} {url}: {response.status} {content[-2_000:]!r}")
+        return self.request("GET", location) if (location := response.headers["Location"]) else content
+
+
+def _find_csrf_token(page: bytes) -> str:
+    match = re.search(rb'name="csrf" value="([^"]+)"', page)
+    assert match is not None
+    return match[1].decode()
