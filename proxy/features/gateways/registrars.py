@@ -17,11 +17,10 @@ from proxy.errors import BadMessage, CorruptRecord, ShmError
 from proxy.features.gateways.affinity import sender_username
 from proxy.features.gateways.backend_auth import find_digest_username
 from proxy.features.gateways.gateway_sets import Gateways, find_source_gateway
-from proxy.features.path.local_refresh import find_unchanged_refresh
+from proxy.features.path.local_refresh import commit_changed_bindings, find_unchanged_refresh
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.health import read_recovery_time
 from proxy.registrar.binding import Binding, decode_bindings
-from proxy.registrar.commit import commit_bindings
 from proxy.registrar.layout import DIGEST_USERNAME_FIELD, UPSTREAM_REGISTRAR_FIELD
 from proxy.sip.header_ids import REPLACES
 from proxy.sip.uri import Uri, parse_uri
@@ -47,12 +46,9 @@ def store_registrar(request: ProxyRequest, gateway: Gateway, hash_key: bytes) ->
         own = [each for each in bindings if each.call_id == message.call_id and each.is_live(worker.wall)]
         if all(fields.items() <= each.optional_fields.items() for each in own):
             return
-        newest = max(each.replication_version for each in bindings)
-        version = registrar.record_version_clock.next_version(worker.wall_ms, newest)
         for binding in own:
             binding.optional_fields.update(fields)
-            binding.replication_version = version
-        commit_bindings(registrar.location_table, aor, cas_token, bindings)
+        commit_changed_bindings(worker, aor, cas_token, bindings, own)
 
 
 def respond_to_refresh(

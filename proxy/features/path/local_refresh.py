@@ -75,14 +75,14 @@ class UnchangedRefresh:
         until = min(min(worker.wall, binding.modified_at + self.mapped.requested_s) + _HOLD_S, self.grant.expires_at)
         if until > binding.expires_at:
             binding.expires_at = until
-            _commit(worker, self.mapped.token.aor, self.cas_token, self.bindings, [binding])
+            commit_changed_bindings(worker, self.mapped.token.aor, self.cas_token, self.bindings, [binding])
 
     def _respond(self, seconds: int, expires_at: int) -> bool:
         worker, binding = self.request.worker, self.binding
         binding.modified_at, binding.expires_at = worker.wall, expires_at
         binding.origin_node, binding.sharing_tag = worker.registrar.rules.node, worker.registrar.rules.tag
         binding.is_unresponsive = False
-        if not _commit(worker, self.mapped.token.aor, self.cas_token, self.bindings, [binding]):
+        if not commit_changed_bindings(worker, self.mapped.token.aor, self.cas_token, self.bindings, [binding]):
             return False
         worker.counters.add(LOCAL_REFRESHES, 1)
         contact = build_contact(self.mapped.contact.uri, seconds, self.grant.response_rest)
@@ -120,7 +120,7 @@ def store_grants(forwarding: ForwardingState, response: Message) -> None:
                 _update_fields(forwarding, response, binding)
             if binding.optional_fields != fields:
                 changed.append(binding)
-        if not changed or _commit(worker, aor, cas_token, bindings, changed):
+        if not changed or commit_changed_bindings(worker, aor, cas_token, bindings, changed):
             return
 
 
@@ -163,7 +163,9 @@ def _compute_fingerprint(forwarding: ForwardingState, mapped: MappedContact) -> 
     return blake2b(b"\n".join(parts), digest_size=12).hexdigest().encode()
 
 
-def _commit(worker: WorkerContext, aor: bytes, cas_token: int, bindings: list[Binding], changed: list[Binding]) -> bool:
+def commit_changed_bindings(
+    worker: WorkerContext, aor: bytes, cas_token: int, bindings: list[Binding], changed: list[Binding]
+) -> bool:
     """Write an AoR's bindings with a new version for those in `changed`; return False if that fails."""
     registrar, newest = worker.registrar, max(each.replication_version for each in bindings)
     version = registrar.record_version_clock.next_version(worker.wall_ms, newest)
