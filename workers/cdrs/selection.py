@@ -10,6 +10,7 @@ from typing import Final
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_GATEWAY
 from proxy.errors import SipherdError
+from proxy.features.auth.directory_records import is_public_number
 from proxy.numbers.home import Home
 from proxy.numbers.parsing import parse_number
 from workers.cdrs import fields, terms
@@ -92,7 +93,7 @@ class Selection:
         is_passed_on = cdr.get("forwarded_by") or cdr.get("transferred_by")
         if is_payer and not is_passed_on:
             return self._hide_callees(cdr)
-        shown = _hide_other_party(cdr, is_payer)
+        shown = _hide_other_party(cdr, is_payer, self.tenant or fields.find_tenant(min(self.user_names)))
         if is_payer or not is_passed_on or self._is_customer(fields.read_text(cdr, "called_user")):
             return shown
         if self._is_customer(fields.read_text(cdr, "account")):  # the customer has placed the call itself
@@ -121,13 +122,21 @@ class Selection:
         return text if number is None else number.digits
 
 
-def _hide_other_party(cdr: CdrFields, is_payer: bool) -> CdrFields:
+def _hide_other_party(cdr: CdrFields, is_payer: bool, tenant: str) -> CdrFields:
     """Return the CDR of a call that the customer has received, forwarded or transferred, without the caller's data."""
-    # Without `caller_id`, a CDR does not say whether the number was withheld.
-    is_presented = cdr.get("caller_id") and not cdr.get("withheld")
+    # Other CDRs do not say whether the number was withheld.
+    is_known = cdr.get("caller_id") or (cdr.get("addressed_users") and cdr.get("refused_by"))
+    is_presented = is_known and not cdr.get("withheld")
     shown = _CALL_FIELDS.union(_PAYER_FIELDS if is_payer else (), _PRESENTED_FIELDS if is_presented else ())
     extract = _keep_only(cdr, shown)
-    return extract if is_presented else {**extract, "caller": _ANONYMOUS_URI}
+    if fields.find_tenant(fields.read_text(cdr, "account")) not in ("", tenant):  # both URIs have the caller's domain
+        number = fields.read_uri_user(extract, "caller")
+        extract = {
+            **extract,
+            "caller": f"tel:{number}" if is_public_number(number) else "",
+            "callee": f"tel:{fields.read_uri_user(cdr, 'callee')}",
+        }
+    return {**extract, "caller": _ANONYMOUS_URI} if cdr.get("withheld") else extract
 
 
 def _hide_carriers(cdr: CdrFields) -> CdrFields:

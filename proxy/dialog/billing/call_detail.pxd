@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.dialog.billing.account cimport read_caller_account
+from proxy.dialog.billing.call_accounts cimport is_caller_withheld
 from proxy.dialog.billing.charge cimport Charge, find_answered_charge, read_duration_ms
 from proxy.dialog.billing.ended_call cimport read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rate cimport Rate
@@ -60,6 +61,7 @@ cdef int _add_invoice_fields_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(charge=Charge, rate=Rate, duration_ms="long long")
 cdef int _add_cost_to_cdr(bytes encoded_dialog) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
+cdef int _add_decimal_to_cdr(unsigned long long value, unsigned int scale, int min_digits) except -1
 cdef int _add_amount_to_cdr(bytes prefix, unsigned long long amount) except -1
 cdef int _add_stored_json_to_cdr(bytes prefix, bytes stored) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, has_forks=bint, leg=Py_ssize_t)
@@ -72,7 +74,6 @@ cdef Py_ssize_t _find_answering_leg_offset(bytes encoded_dialog) except -1
 @cython.locals(p="const unsigned char *", is_plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
 cdef int _add_json_string_to_cdr(bytes prefix, bytes text) except -1
-@cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
 cdef int _add_time_or_null_to_cdr(bytes prefix, unsigned long long milliseconds) except -1
 @cython.locals(digits="unsigned char[16]", start=int)

@@ -12,6 +12,7 @@ import orjson
 
 from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.billing.answer_margin import MAX_ANSWER_MARGIN_MS
+from proxy.dialog.billing.call_accounts import is_caller_withheld
 from proxy.dialog.billing.call_end import FLAG_BY_END_BASIS
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
 from proxy.dialog.billing.charge import PRICED_BY_DECK, UNPRICED, find_answered_charge, read_duration_ms
@@ -312,6 +313,8 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
         _add_json_string_to_cdr(b',"caller_id":"', numbers[separator + 1 : end if end >= 0 else len(numbers)])
         if end >= 0:
             _cdr_buffer.add(b',"withheld":true')
+    elif is_caller_withheld(encoded_dialog):
+        _cdr_buffer.add(b',"withheld":true')
     user = read_optional_field_value(encoded_dialog, CALLED_USER_FIELD)
     callees = read_optional_field_value(encoded_dialog, CALLEES_FIELD)
     if callees and callees != user:
@@ -336,16 +339,23 @@ def _add_cost_to_cdr(encoded_dialog: bytes) -> int:
 
 def _add_amount_to_cdr(prefix: bytes, amount: int) -> int:
     """Append `prefix`, which ends with the opening quote, and an amount as `format_amount` writes it."""
+    _cdr_buffer.add(prefix)
+    _add_decimal_to_cdr(amount, 1_000_000, 2)
+    return _cdr_buffer.add(b'"')
+
+
+def _add_decimal_to_cdr(value: int, scale: int, min_digits: int) -> int:
+    """Append `value / scale`, with at least `min_digits` after the point and no further trailing zeros."""
     line = _cdr_buffer
-    line.add(prefix)
-    line.add_number(amount // 1_000_000)
+    line.add_number(value // scale)
     line.add(b".")
-    rest, unit = amount % 1_000_000, 100_000
-    while rest or unit >= 10_000:
+    rest, unit = value % scale, scale // 10
+    while rest or min_digits > 0:
         line.add_slice(HEX_DIGITS, rest // unit, rest // unit + 1)
         rest %= unit
         unit //= 10
-    return line.add(b'"')
+        min_digits -= 1
+    return 0
 
 
 def _add_stored_json_to_cdr(prefix: bytes, stored: bytes) -> int:
@@ -412,17 +422,8 @@ def _add_json_string_to_cdr(prefix: bytes, text: bytes) -> int:
 
 def _add_seconds_to_cdr(prefix: bytes, milliseconds: int) -> int:
     """Append `prefix`, and then `milliseconds` as decimal seconds, to the CDR being built."""
-    line = _cdr_buffer
-    line.add(prefix)
-    line.add_number(milliseconds // 1000)
-    line.add(b".")
-    rest, unit = milliseconds % 1000, 100
-    while True:
-        line.add_slice(HEX_DIGITS, rest // unit, rest // unit + 1)
-        rest %= unit
-        if rest == 0:
-            return 0
-        unit //= 10
+    _cdr_buffer.add(prefix)
+    return _add_decimal_to_cdr(milliseconds, 1_000, 1)
 
 
 def _add_time_or_null_to_cdr(prefix: bytes, milliseconds: int) -> int:

@@ -75,7 +75,7 @@ class CallDetailRecord(TypedDict):
     caller_id: NotRequired[str]
     """The caller's number as it was sent on: that in P-Asserted-Identity, else that in From."""
     withheld: NotRequired[bool]
-    """True if the caller withheld `caller_id`. Show that number only to the caller's own account."""
+    """True if the caller withheld its number. Show `caller` and `caller_id` only to the caller's own account."""
     called_user: NotRequired[str]
     """The user whose phone or PBX answered, as `user@domain`."""
     addressed_users: NotRequired[list[Any]]

@@ -14,6 +14,7 @@ from proxy.dialog.view import DialogView
 from proxy.numbers.home import Home
 from proxy.tracing.failed_calls import MAX_CALLS_PER_MINUTE, MAX_UNAUTHENTICATED_CALLS_PER_MINUTE, FailedCallRecorder
 from tests.support.features.service_site import ACME, GLOBEX, HOME, ServiceSite, list_invites
+from workers.cdrs.fields import read_calling_number
 from workers.cdrs.selection import parse_selection
 from workers.cdrs.terms import list_terms
 from workers.control.activity.events import list_account_events, list_accounts, list_call_events
@@ -177,8 +178,21 @@ def test_event_says_whether_the_caller_has_withheld_its_number(site, prefix, is_
     sent = site.dial(RIVAL, prefix + NUMBERS[ANN])
     if not is_rejected:
         site.talk(sent)
-    site.record()
+    (cdr,) = site.record()
     assert [event.is_withheld for event in site.calls(ANN)] == [bool(prefix)]
+    assert (select(cdr, ANN)["caller"].startswith("sip:anonymous"), RIVAL in str(select(cdr, ANN))) == (
+        bool(prefix),
+        False,
+    )
+
+
+@pytest.mark.parametrize("privacy", ["none", "id"])
+def test_missed_call_shows_the_caller_unless_that_is_withheld(site, privacy):
+    site.set(ANN, do_not_disturb=True, voicemail=False)
+    carrier = {"source": f"{site.hosts['carriers']}:5060", "headers": {"Privacy": privacy}}
+    site.request("INVITE", *address_by_ip(site), caller=f"sip:{MOBILE}@carrier.example", **carrier)
+    (cdr,) = site.record()
+    assert read_calling_number(select(cdr, ANN)) == (MOBILE if privacy == "none" else "anonymous")
 
 
 def test_wrong_password_is_a_user_s_event_only_for_a_register(site):
