@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
+from typing import Final
 
 from proxy.numbers.parsing import parse_number
 from proxy.numbers.written import normalize_number
 from workers.settings.sections import Config
+
+_WRITTEN_NUMBER: Final = re.compile(r"[+(0-9][0-9 ()./-]*")
+_MIN_PUBLIC_DIGITS: Final = 7
+_MAX_BLOCK_DIGITS: Final = 7  # that follow a block's prefix
 
 
 def read_new_name(name: str, config: Config, is_forced: bool, main_number: str = "") -> str:
@@ -20,7 +26,13 @@ def read_new_name(name: str, config: Config, is_forced: bool, main_number: str =
         raise ValueError(f"{name} is an emergency number: choose another name")
     if is_forced or not config.service.country:
         return name
-    return _normalize(name, config) or name
+    name = _normalize(name, config) or name
+    if any(each.isdigit() and not each.isascii() for each in name):
+        raise ValueError(f"{name} has digits that no phone can dial: write 0 to 9")
+    prefix = name.removesuffix("*")
+    if prefix != name and (own := [x for x in config.service.numbers if x.startswith(prefix) and x != prefix]):
+        raise ValueError(f"the block {name} is larger than your own range {own[0]}*: is a digit missing?")
+    return name
 
 
 def read_existing_name(name: str, config: Config) -> str:
@@ -44,5 +56,25 @@ def list_meanings(text: str, config: Config) -> list[str]:
 
 
 def _normalize(name: str, config: Config) -> str:
-    is_dial_string = not {*name}.isdisjoint(";%#")  # `parse_number` would drop a part of it
-    return "" if is_dial_string else normalize_number(name, config.service.home)
+    """Return a number or a block in E.164 format, or "" for any other name. Raise ValueError for a mistyped number."""
+    if not {*name}.isdisjoint(";%#"):  # `parse_number` would drop a part of a dial string
+        return ""
+    is_block, written = name.endswith("*"), name.removesuffix("*")
+    is_number = bool(config.service.country and _WRITTEN_NUMBER.fullmatch(written))
+    is_long = sum(map(str.isdigit, written)) >= _MIN_PUBLIC_DIGITS
+    if not is_block:
+        number = normalize_number(name, config.service.home)
+    else:
+        number = _normalize_block(written, config) if is_number and (is_long or written[0] in "+0") else ""
+    if not number and is_number and is_long and (written[0] == "0" or not written.lstrip("+").isdigit()):
+        raise ValueError(f"{name} is not a valid phone number. For a range, write the common digits and a *")
+    return number
+
+
+def _normalize_block(prefix: str, config: Config) -> str:
+    if prefix.startswith("+"):
+        return "+" + re.sub(r"\(0\)|\D", "", prefix) + "*"
+    for count in range(1, _MAX_BLOCK_DIGITS + 1):  # a numbering plan can read only a whole number
+        if number := normalize_number(prefix + "0" * count, config.service.home):
+            return number[:-count] + "*"
+    return ""

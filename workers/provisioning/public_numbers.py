@@ -41,7 +41,21 @@ def find_taken_number(connection: Connection, addresses: Collection[UserAddress]
             return (name, domain), f"{name} belongs to {'@'.join(other)}"
         if others := tenants[name.removeprefix("+")] - {owner[1]}:
             return (name, domain), f"{name} is the main number of {min(others)}"
+        if is_number_block(name) and (reason := _describe_covered_main_number(connection, name, owner[1])):
+            return (name, domain), reason
     return None
+
+
+def _describe_covered_main_number(connection: Connection, block: str, domain: str) -> str:
+    """Return which other tenant's main number a block would take, because no closer name has it; or ""."""
+    if not has_table(connection, schema.tenants_table):
+        return ""
+    query = select(_tenants.number, _tenants.domain).where(_tenants.number.startswith(f"+{block.strip('+*')}"))
+    for number, tenant in connection.execute(query).all():
+        owner = find_number_owner(connection, [column_text(number)], read_domain(tenant))
+        if read_domain(tenant) != domain and owner.rpartition("@")[2] == domain:
+            return f"{column_text(number)} in {block} is the main number of {read_domain(tenant)}"
+    return ""
 
 
 def find_number_owner(connection: Connection, names: list[str], domain: str) -> str:
