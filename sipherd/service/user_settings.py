@@ -98,7 +98,7 @@ class UserSettings(BaseModel, frozen=True):
     )
     hunt: bool = _declare(False, "Ring the members in turn", _GROUP)
     withhold_number: bool = _declare(False, "Withhold the number", _OUTGOING, "Emergency centres still get it.")
-    barred: tuple[sipherd.NumberClass, ...] = _declare((), "Barred numbers", _OUTGOING)
+    barred: tuple[sipherd.NumberClass, ...] = _declare((), "Barred numbers", _LIMITS)
     number_format: Literal["", "plus", "digits", "national"] = _declare(
         "", "Number format", _OUTGOING, "How a PBX gets numbers. With digits, it may also dial without +."
     )

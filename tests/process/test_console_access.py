@@ -211,6 +211,8 @@ def test_support_changes_customers_but_not_the_server(site):
     [
         (f"users/{RECEPTION}", {"settings": {"daily_cents": 900_000}}),
         (f"users/{RECEPTION}", {"settings": {"allowed": ["premium"]}}),
+        (f"users/102@{ACME}", {"settings": {"barred": ["mobile"]}}),
+        (f"users/{SALES}", {"suspended": True}),
         (f"tenants/{ACME}", {"settings": {"call_limit": 99}}),
         (f"tenants/{ACME}", {"number": "+13125550119"}),
         (f"users/102@{ACME}", {"number": "+13125550118"}),
@@ -227,8 +229,20 @@ def test_only_full_access_to_a_tenant_changes_what_the_provider_sells(site, path
     assert statuses in ([403, 200], [403, 201])
 
 
+def test_tenant_s_own_staff_neither_see_costs_nor_end_a_suspension(site):
+    user = f"120@{ACME}"
+    site.api.request_and_assert_status(201, "PUT", f"users/{user}", {"password": "x", "suspended": True})
+    for role, is_permitted in (("acme-admin", False), ("acme-portal", True)):
+        api = TokenClient(site.port, role)
+        states = [api.request("GET", f"{x}/state").body["spending"] for x in (f"users/{user}", f"tenants/{ACME}")]
+        assert [*map(bool, (*states, api.request("GET", "customers").body["items"][0]["spent"]))] == [is_permitted] * 3
+        writes = [("PUT", f"users/{user}", {"suspended": False}), ("DELETE", f"users/{user}")]
+        assert [api.request(*each).status for each in writes] == ([200, 204] if is_permitted else [403, 403])
+
+
 def test_tenant_s_own_staff_manage_extensions_and_learn_nothing_of_a_taken_number(site):
     staff = site.log_in("acme-admin")
+    assert TokenClient(site.port, "acme-admin").request("DELETE", f"users/{RECEPTION}").status == 403
     page = staff.submit("/", "/customers/add", id="110", display_name="Desk")
     assert "are forwarded to 101" in staff.submit(page.url, "/settings", {"settings.forward_always": "101"}).text
     assert "settings.daily_cents" not in staff.get(page.url).forms[1].names

@@ -26,6 +26,11 @@ def may_sell(operator: Operator) -> bool:
     return operator.may_change_customers and (not operator.tenant or operator.access == "full")
 
 
+def may_see_spending(operator: Operator) -> bool:
+    """Return True unless the operator is a customer, to whom the amounts would show the provider's costs."""
+    return not operator.tenant or may_sell(operator)
+
+
 def make_not_found_error(name: str) -> ApiProblem:
     """Return the 404 for a record that does not exist, or that the operator may not see."""
     return ApiProblem(HTTPStatus.NOT_FOUND, f"{name} does not exist.")

@@ -10,6 +10,7 @@ from workers.control.operations import access
 from workers.control.operations.context import OperationContext
 from workers.control.operations.parameters import Account
 from workers.control.operations.results import Result
+from workers.control.operators import Operator
 
 _MICROS_PER_CENT: Final = MICROS_PER_UNIT // 100
 
@@ -27,9 +28,9 @@ class Spending(Result):
         """True if nothing is left of the cap."""
         return self.cap is not None and Decimal(self.spent) >= Decimal(self.cap)
 
-    def list_notes(self) -> list[str]:
+    def list_notes(self, operator: Operator) -> list[str]:
         """Return a sentence about an alert or a cap that is used up, if there is either."""
-        if self.alert:
+        if self.alert and access.may_see_spending(operator):
             return [f"Possible fraud: {self.alert}."]
         return ["The spending cap is used up, so calls and forwards that cost money are rejected."] * self.is_capped
 

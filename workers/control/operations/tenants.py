@@ -121,7 +121,7 @@ def get_tenant_state(context: OperationContext, domain: Domain) -> TenantState:
         notes=[*_list_notes(context, tenant, spending)],
         groups=_list_groups(context.read(partial(_read_group_rows, domain)) if is_large else rows),
         settings=settings,
-        spending=spending,
+        spending=spending if access.may_see_spending(context.operator) else None,
         calls=list_calls(context, domain, _MAX_CALLS),
     )
 
@@ -131,7 +131,7 @@ def _is_served(context: OperationContext, domain: str) -> bool:
 
 
 def _list_notes(context: OperationContext, tenant: RecordJson, spending: Spending | None) -> Iterator[str]:
-    yield from () if spending is None else spending.list_notes()
+    yield from () if spending is None else spending.list_notes(context.operator)
     if tenant["number"] and not context.read(lambda each: find_number_owner(each, [tenant["number"]], tenant["id"])):
         yield "No user or group has the main number, so calls to it fail. Add it to the numbers of one of them."
 
@@ -189,7 +189,7 @@ def list_user_summaries(
                 is_suspended=user["suspended"] or user["tenant_suspended"],
                 phone_count=len(reader.read(addresses)) + len(user["contacts"]),
                 settings={x: value for x, value in user["settings"].items() if schema and x in schema.public_names},
-                spent=_read_spent(context, user["id"]),
+                spent=_read_spent(context, user["id"]) if access.may_see_spending(context.operator) else "",
             )
         )
     return UserSummaries(items=items, next=page.next)

@@ -18,11 +18,15 @@ from workers.provisioning.problems import ApiProblem
 from workers.provisioning.store import ApiWriteOperation, ChangedRecords, ProvisioningRecordStore, RecordJson
 from workers.provisioning.tenant_store import TenantStore
 from workers.provisioning.user_stores import AliasStore, UserStore
+from workers.storage.aliases import aliases_of
 
 CUSTOMER_STORES: Final = (TenantStore, UserStore, AliasStore)
 # A trunk's addresses and contacts decide whom the server trusts and calls, so no tenant's account may choose them.
 _TRUST_FIELDS: Final = ("addresses", "contacts", "force")
-_SOLD_FIELDS: Final[dict[type, tuple[str, ...]]] = {UserStore: ("pbx",), TenantStore: ("number", "suspended")}
+_SOLD_FIELDS: Final[dict[type, tuple[str, ...]]] = {
+    UserStore: ("pbx", "suspended"),
+    TenantStore: ("number", "suspended"),
+}
 _OTHER_OWNER: Final = re.compile(r"(?:belongs to|is the main number of) (\S+?)(?=[:,;]?(?: |$))")
 
 
@@ -33,7 +37,9 @@ def check_write(context: OperationContext, connection: Connection, write: WriteR
         record = _require_own_record(context, store, record_id)
         if isinstance(store, TenantStore):
             access.require_all_tenants(context.operator)
-        if record and _is_public(context, record_id):
+        if record and record.get("suspended"):  # a new user of that name would not be suspended
+            access.require_selling(context.operator, "a suspended user")
+        if record and any(_is_public(context, each) for each in _list_names(store, record)):
             access.require_selling(context.operator, "public numbers")
     for entry in write.records_to_put:
         _check_fields(context, store, entry, _require_own_record(context, store, entry.id) or {})
@@ -86,6 +92,12 @@ def _check_fields(
     for name, value in given.get("settings", {}).items():
         if value != stored.get("settings", {}).get(name) and name in fields and not fields[name].get(SELF_SERVICE):
             access.require_selling(operator, f"the setting `{name}`")
+
+
+def _list_names(store: ProvisioningRecordStore[Any], record: RecordJson) -> list[str]:
+    """Return the IDs that are deleted with a record."""
+    aliases = aliases_of(store.connection, (record["username"], record["domain"])) if "username" in record else []
+    return [record["id"], *map("@".join, aliases)]
 
 
 def _is_public(context: OperationContext, record_id: str) -> bool:
