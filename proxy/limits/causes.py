@@ -130,12 +130,12 @@ PUSH_TIMEOUT: Final = _declare(
 NO_ROUTE: Final = _declare(
     b"no_route",
     "no route matches the number",
-    "Check the format of the number, the routing rules and the members of the gateway set.",
+    "Check the number's format, and whether a carrier's rate deck or a routing rule has its prefix.",
 )
 NO_GATEWAY: Final = _declare(
     b"no_gateway",
     "no gateway was up with free capacity",
-    "`sipherd ctl gateway_list` shows which gateways are down, disabled or full, and why.",
+    "Check which gateways are down, disabled or full: under Carriers, or with `sipherd ctl gateway_list`.",
 )
 DNS_FAILURE: Final = _declare(
     b"dns_failure", "the host name does not resolve in DNS", "Check its spelling, and `[resolver] nameservers`."
@@ -194,7 +194,7 @@ LOOP: Final = _declare(
 CALL_LIMIT: Final = _declare(
     b"call_limit",
     "a limit on concurrent calls was reached",
-    "Raise the limit, or look for stuck calls with `sipherd ctl dlg_list`.",
+    "Raise the limit, or look for stuck calls: under Calls, or with `sipherd ctl dlg_list`.",
 )
 RATE_LIMIT: Final = _declare(
     b"rate_limit", "a rate limit was exceeded", "`sipherd ctl rl_list` shows the limits and their use."
@@ -225,7 +225,8 @@ INVALID_REQUEST: Final = _declare(
 POLICY_REJECTION: Final = _declare(
     b"policy_rejection",
     "the policy rejected the request",
-    "Search the policy for the status code and reason phrase. After a 404, compare the number's format with its rules.",
+    "With the built-in service, check the callee's opening hours, and whether its forward may reach the target. "
+    "In a policy of your own, search for the status code and reason phrase.",
 )
 POLICY_ERROR: Final = _declare(
     b"policy_error",
@@ -317,7 +318,7 @@ SPENDING_CAP: Final = _declare(
 PRICE_LIMIT: Final = _declare(
     b"price_limit",
     "every carrier's price is above the user's maximum",
-    "If the user may pay more, raise `max_cents_per_minute`. `sipherd explain` shows the prices.",
+    "If the user may pay more, raise `max_cents_per_minute`.",
 )
 _declare(
     b"barred_number",
@@ -327,6 +328,6 @@ _declare(
 _declare(
     b"invalid_number",
     "the dialled number is invalid or unassigned",
-    "Check the number, or give it to a user if it is one of yours. `sipherd explain` shows how it was read.",
+    "Check the number, or give it to a user if it is one of yours.",
 )
 _declare(b"blocked_caller", "the callee blocks this caller, or all anonymous ones")

@@ -13,6 +13,7 @@ from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import hang_up
 from tests.support.servers.console_site import (
     ACME,
+    GLOBEX,
     HOME,
     MAIN_NUMBER,
     OUTSIDE,
@@ -204,20 +205,28 @@ def test_next_owner_of_a_number_sees_nothing_of_the_last(site, staff):
         call = site.answer(site.carrier, site.call_in(number), site.phones[user])
         hang_up(site.carrier, site.carrier, site.phones[user], call)
     wait_for(lambda: "2 calls" in staff.get(f"/cdrs/{user}/list?month={month}").text)
-    wait_for(lambda: staff.get(f"{url}/history").text.count("2025550177") == 2)
+    wait_for(lambda: staff.get(f"{url}/history").text.count("202-555-0177") == 2)
+    phone = site.phones[user]
+    hang_up(phone, phone, site.carrier, site.answer(phone, site.dial(user, OUTSIDE, password=password), site.carrier))
+    wait_for(lambda: "0.01 of 20.00" in staff.get(url).text)
     staff.submit(url, f"{url}/remove")
     for name, fields in (("+13125550150", {}), ("150", {"number": "+13125550151"})):
         url, _ = add_customer(staff, name, **fields)
         pages = [url, f"{url}/history", f"{url}/changes", f"/cdrs/{url.rpartition('/')[2]}/list?month={month}"]
-        assert not re.search("555.?0177|Last owner|Desk phone", " ".join(staff.get(each).text for each in pages))
+        assert not re.search(
+            "555.?0177|Last owner|Desk phone|0.01 of", " ".join(staff.get(each).text for each in pages)
+        )
     assert site.api.request("GET", f"cdrs?user={user}&earlier_users=true").body["items"][1:]
 
 
 def test_erasure_says_what_remains(site, staff):
     url, password = add_customer(staff, "+13125550160", display_name="Gone for good")
+    assert site.register(f"3125550160@{HOME}", password) == 401
+    wait_for(lambda: "register as 3125550160. Change its user name to +13125550160" in staff.get(url).text)
     assert site.register(f"+13125550160@{HOME}", password) == 200
     wait_for(lambda: "registered from" in staff.get(url).text)
     page = staff.submit(url, f"{url}/remove", erase="on")
+    assert "3125550160" not in staff.get("/").text + staff.get("/phones").text
     assert re.search("history is erased.*CDRs remain", page.text)
     assert "Gone for good" not in staff.get("/changes").text
     assert "registered from" not in staff.find("+13125550160").text
@@ -265,5 +274,25 @@ def test_carrier_is_added_with_a_deck_and_takes_calls(site, admin, staff):
 
 def test_calls_to_a_group_s_number_are_on_the_group_s_page(site, staff):
     site.fail(site.carrier, site.call_in(MAIN_NUMBER), site.phones[RECEPTION], 486, "Busy")
-    assert "2025550177" in staff.get(f"/customers/{SALES}").text
+    assert "202-555-0177" in staff.get(f"/customers/{SALES}").text
     assert "500 rings 101, 102 at once" in staff.get(f"/tenants/{ACME}").text
+
+
+@pytest.mark.parametrize(
+    ("written", "expected"),
+    [
+        ("312 555 07*", "begin with +131255507 now reach"),
+        ("(312) 555-08*", "begin with +131255508 now reach"),
+        ("+1 312 555 09*", "begin with +131255509 now reach"),
+        ("7701*", "begin with 7701 now reach"),
+        ("312 555 014", "is not a valid phone number"),
+        ("0312555014", "is not a valid phone number"),
+        ("3125550700-0709", "For a range, write"),
+        ("+131255*", "is larger than your own range"),
+        ("+13125550*", f"+13125550129 in +13125550* is the main number of {GLOBEX}"),
+        ("\uff11\uff10\uff19", "digits that no phone can dial"),
+    ],
+)
+def test_number_block_is_read_as_it_is_meant_or_rejected(site, staff, written, expected):
+    site.api.request_and_assert_status(200, "PUT", f"tenants/{GLOBEX}", {"number": "+13125550129"})
+    assert expected in staff.submit(f"/customers/{RESIDENT}", "/numbers", id=written).text

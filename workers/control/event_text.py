@@ -131,6 +131,8 @@ def format_event_sentence(
         sentence = f"{attempt} stopped at {event.code}: {_describe_cause(event, formatter)}, from {source}"
     elif event.kind == EventKind.UNREADABLE:
         sentence = f"{_describe_cause(event, formatter)} ({formatter.format_text(event.phrase)})"
+    elif event.kind == EventKind.UNREGISTERED and not event.source:
+        sentence = "unregistered by an operator"
     elif event.kind in TEMPLATE_BY_EVENT_KIND:
         agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
         sentence = TEMPLATE_BY_EVENT_KIND[EventKind(event.kind)].format(

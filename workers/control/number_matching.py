@@ -46,6 +46,13 @@ def list_dialled_forms(user_at_domain: bytes) -> list[bytes]:
     return [re.sub(r"\D", "", number.national).encode(), b"00" + digits]
 
 
+def list_other_notations(aor: bytes) -> list[bytes]:
+    """Return the addresses under which a phone may try to register as a user whose name is an E.164 number."""
+    name, _, domain = aor.rpartition(b"@")
+    forms = [name[1:], *list_dialled_forms(aor)] if name.startswith(b"+") else []
+    return [form + b"@" + domain for form in forms]
+
+
 def matches_phone_number(user_at_domain: bytes, phone_number: str) -> bool:
     """Return True if the user part of `user_at_domain` matches `phone_number`."""
     user = normalize_search_term(user_at_domain)

@@ -209,11 +209,11 @@ class ConsoleSite:
         self._authenticate(phone, "REGISTER", f"sip:{user.partition('@')[2]}", password, headers=headers)
         return phone.receive_final_response("REGISTER").status
 
-    def dial(self, user: str, number: str, headers: str = "") -> str:
+    def dial(self, user: str, number: str, headers: str = "", password: str = PASSWORD) -> str:
         """Send a user's INVITE with credentials, and return it."""
         uri = f"sip:{number}@{user.partition('@')[2]}"
         return self._authenticate(
-            self.phones[user], "INVITE", uri, PASSWORD, headers, to_uri=f"<{uri}>", body=SAMPLE_AUDIO_SDP
+            self.phones[user], "INVITE", uri, password, headers, to_uri=f"<{uri}>", body=SAMPLE_AUDIO_SDP
         )
 
     def call_in(self, number: str, headers: str = "") -> str:

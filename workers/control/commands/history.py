@@ -55,6 +55,7 @@ from workers.control.number_matching import (
     MIN_DIGITS_FOR_SUFFIX_MATCH,
     is_spaced_term,
     list_dialled_forms,
+    list_other_notations,
     matches_phone_number,
     normalize_phone_number,
 )
@@ -181,7 +182,7 @@ class HistoryCommands(GatewayTableCommands):
         context, key = self._process_context, make_account_key(account)
         before_ms = min(before_ms, wall_ms()) or wall_ms()
         (context.config.node.runtime_dir / RELEASED_HISTORY_FILE).unlink(missing_ok=True)
-        count = erase_account(context, key, before_ms)
+        count = sum(erase_account(context, each, before_ms) for each in (key, *list_other_notations(key)))
         if context.config.control.history_hours:
             context.log.add_to_event_history(HistoryEvent(EventKind.ERASURE, before_ms, key))
         return {"events": count}

@@ -206,7 +206,7 @@ def decode_bindings_without_tombstones(record_data: bytes) -> list[Binding] | No
 
 def _operator_removal_event(aor: bytes) -> HistoryEvent:
     """Create the history event for an operator's removal of an AoR or a contact."""
-    return HistoryEvent(EventKind.UNREGISTERED, wall_ms(), aor, phrase=b"sipherd ctl")
+    return HistoryEvent(EventKind.UNREGISTERED, wall_ms(), aor)
 
 
 def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:

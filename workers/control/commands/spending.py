@@ -18,6 +18,17 @@ from workers.system.clocks import wall_ms
 _ACCOUNT_HELP = "A user as user@domain, or a tenant's domain."
 
 
+def forget_spending(table: ScriptTable, account: str) -> bool:
+    """Remove an account's totals and its alert, and return True if it had any. Raise TableError."""
+    name = encode_account(account.encode())
+    has_alert = find_alert(table, name) is not None
+    removed = [table.remove(key) for key in list_total_keys(name, wall_ms() // 1_000)]
+    table.remove(make_new_countries_key(name))
+    if has_alert:
+        dismiss_alert(table, name)
+    return has_alert or any(removed)
+
+
 class SpendingCommands(CommandGroup):
     """Management commands for the totals that count against the spending caps, and for their alerts."""
 
@@ -40,15 +51,11 @@ class SpendingCommands(CommandGroup):
     @command(changes=True, scope=Scope.REPLICATED, is_for_support=True, parameters={"account": _ACCOUNT_HELP})
     def spending_reset(self, account: str) -> str:
         """Give an account its whole spending cap again, and dismiss its alert."""
-        table, name = self._open_table(), encode_account(account.encode())
         try:
-            has_alert = find_alert(table, name) is not None
-            removed = [table.remove(key) for key in list_total_keys(name, wall_ms() // 1_000)]
-            table.remove(make_new_countries_key(name))
-            dismiss_alert(table, name)
+            has_spent = forget_spending(self._open_table(), account)
         except TableError as error:
             raise CommandError(SERVICE_UNAVAILABLE, str(error)) from None
-        if not (has_alert or any(removed)):
+        if not has_spent:
             raise CommandError(NOT_FOUND, "No spending found", "Write a user as user@domain, as the alert does.")
         return "OK"
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from workers.control.commands import CommandRegistry
 from workers.control.console.labels import SettingLabels
@@ -21,6 +21,8 @@ from workers.control.path_templates import match_path
 from workers.control.web.exchange import WebRequest, WebResponse, make_download_response
 from workers.provisioning.problems import ApiProblem
 from workers.runtime.child import ChildProcessContext
+
+_FORCE_REMEDY: Final = ", or force it"  # only the command line and the API can
 
 
 def preload() -> None:
@@ -46,16 +48,14 @@ class FailedForm(NamedTuple):
     @property
     def explanation(self) -> str:
         """What is wrong, without the names that the API has for the fields."""
-        return (
-            "; ".join(dict.fromkeys(text for _, text in self.problem.errors))
-            if self.is_shown_at_fields
-            else str(self.problem)
-        )
+        reasons = "; ".join(dict.fromkeys(text for _, text in self.problem.errors))
+        return (reasons if self.is_shown_at_fields else str(self.problem)).replace(_FORCE_REMEDY, "")
 
     def find_error(self, field: str) -> str:
         """Return what is wrong with a field, or with an item of it; "" if nothing is."""
         errors = self.problem.errors
-        return "; ".join(text for name, text in errors if name == field or name.startswith((f"{field}.", f"{field}[")))
+        texts = (text for name, text in errors if name == field or name.startswith((f"{field}.", f"{field}[")))
+        return "; ".join(texts).replace(_FORCE_REMEDY, "")
 
 
 class Console:

@@ -7,11 +7,13 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from proxy.errors import TableError
 from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.shm.node_health import read_health_indicator
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
 from workers.control.commands.gateways import GatewayTableCommands
+from workers.control.commands.spending import forget_spending
 from workers.control.operations.hang_up import UserCallTerminator
 from workers.control.operators import Operator
 from workers.provisioning.store import ChangedRecords
@@ -19,6 +21,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.rate_tables import may_have_rate_decks
 from workers.runtime.revoked_bindings import BindingRevoker, aors_of
+from workers.runtime.spending import open_spending_table
 from workers.runtime.user_cache import (
     CacheInvalidationRequest,
     apply_credential_invalidation,
@@ -26,6 +29,7 @@ from workers.runtime.user_cache import (
 )
 from workers.runtime.user_directory import DIRECTORY_BACKLOG_KEY, request_directory_refresh
 from workers.runtime.worker_sync import refresh_caches_in_all_workers
+from workers.system.clocks import wall_ms
 
 _RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
@@ -63,6 +67,13 @@ class ProvisioningChangeApplier(CommandGroup):
             if aors := aors_of(changes.addresses_to_hang_up, self._process_context.config):
                 UserCallTerminator(self._process_context).end_calls(aors)
 
+    def forget_spending(self, changes: ChangedRecords) -> None:
+        """Reset the removed users' spending on all nodes, so that the next owner of a name does not inherit it."""
+        if changes.removed_users and (table := open_spending_table(self._process_context, wall_ms)) is not None:
+            with self._applying():
+                for user in changes.removed_users:
+                    forget_spending(table, "@".join(user))
+
     def erase_history(self, operator: Operator, aor: str, pending: list[str]) -> None:
         """Erase a user's history on all nodes. Raise ProvisioningChangeNotAppliedError if this node fails."""
         with self._applying():
@@ -79,7 +90,7 @@ class ProvisioningChangeApplier(CommandGroup):
     def _applying(self) -> Iterator[None]:
         try:
             yield
-        except CommandError as error:
+        except (CommandError, TableError) as error:
             raise ProvisioningChangeNotAppliedError(str(error)) from None
         finally:
             # storage and the clusterer pass on removed registrations

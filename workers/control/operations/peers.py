@@ -70,6 +70,7 @@ class ClusterProvisioner(CommandGroup):
             if pending:
                 self._applier.notify_peers(ChangedRecords(changes.changed_users_and_aliases - changes.removed_users))
         self._applier.end_calls(changes)
+        self._applier.forget_spending(changes)
         for user in sorted(changes.erased_users):  # last, because removing the registrations adds to the history
             self._applier.erase_history(operator, "@".join(user), pending)
         return list(dict.fromkeys(pending))

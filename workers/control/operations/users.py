@@ -14,6 +14,7 @@ from proxy.features.auth.directory_records import is_public_number
 from proxy.limits.causes import CAUSES
 from proxy.shm.history import EventKind
 from workers.control.activity.events import list_account_events
+from workers.control.number_matching import list_other_notations
 from workers.control.operations import access, records
 from workers.control.operations.calls import ActiveCalls, list_calls
 from workers.control.operations.context import OperationContext
@@ -30,6 +31,7 @@ from workers.provisioning.user_stores import UserStore
 from workers.runtime.phone_states import PHONE_STATE_LABELS, PHONE_STATE_OFFLINE
 from workers.storage.aliases import UserAddress, aliases_of
 from workers.system.clocks import wall_ms
+from workers.tables.history_files import open_history
 
 MAX_NUMBERS: Final = 200
 _MAX_CALLS: Final = 20
@@ -83,7 +85,7 @@ def get_user_state(context: OperationContext, user: User) -> UserState:
         number_count=len(aliases),
         phones=phones,
         settings=settings,
-        spending=spending,
+        spending=spending if access.may_see_spending(context.operator) else None,
         calls=list_calls(context, record["id"], _MAX_CALLS),
     )
 
@@ -173,13 +175,19 @@ def _explain_missing_registration(context: OperationContext, record: RecordJson)
             return _REGISTRATION_NOTES[event.kind]
         if not event.call_id and (cause := CAUSES.get(event.cause)):
             return f"The phone's last attempt to register has failed: {cause.text}. {cause.remedy}".strip()
+    history = open_history(context.config)
+    for aor in list_other_notations(record["id"].encode()):
+        for event in history.search(aor, _EVENTS_CHECKED):
+            if not event.call_id and event.user == aor and event.last_occurrence_ms >= record["created_at"]:
+                name = aor.decode().partition("@")[0]
+                return f"A phone tries to register as {name}. Change its user name to {record['username']}."
     return "No phone has tried to register recently. Check the server, the user name and the domain in the phone."
 
 
 def _list_call_notes(
     context: OperationContext, record: RecordJson, settings: dict[str, Any], spending: Spending | None
 ) -> Iterator[str]:
-    yield from () if spending is None else spending.list_notes()
+    yield from () if spending is None else spending.list_notes(context.operator)
     shared = read_spending(context, record["domain"], settings.get("tenant_daily_cents"))
     if shared is not None and shared.cap is not None and (shared.is_capped or shared.alert):
         yield "The tenant has used up its spending cap, or has a spending alert."

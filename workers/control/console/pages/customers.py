@@ -136,7 +136,9 @@ def add_number(visit: Visit, user: str) -> Done:
     """Give a user a further number or extension."""
     name = f"{visit.form['id']}@{access.find_tenant(user)}"
     alias = records.put_record(visit.context, "aliases", name, {"user": user})
-    return Done(f"Calls to {alias['id'].rpartition('@')[0]} now reach this customer.")
+    number = alias["id"].rpartition("@")[0]
+    numbers = f"all numbers that begin with {number[:-1]}" if number.endswith("*") else number
+    return Done(f"Calls to {numbers} now reach this customer.")
 
 
 @action("/customers/{user}/numbers/remove")
