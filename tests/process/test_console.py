@@ -232,6 +232,17 @@ def test_erasure_says_what_remains(site, staff):
     assert "registered from" not in staff.find("+13125550160").text
 
 
+def test_history_is_in_order_after_a_suspension(site, staff):
+    url, password = add_customer(staff, "+13125550165")
+    for action, expected in (("/suspend", "registered from"), ("/resume", "unregistered by an operator")):
+        site.register(f"+13125550165@{HOME}", password)
+        wait_for(lambda expected=expected: expected in staff.get(f"{url}/history").text)
+        staff.submit(url, action)
+    time.sleep(1)  # a repetition is stored in whole seconds
+    assert site.register(f"+13125550165@{HOME}", password) == 200
+    wait_for(lambda: re.search(" registered from.*unregistered by", staff.get(f"{url}/history").text))
+
+
 def test_fraud_comes_first_and_leads_to_the_customer(site, staff):
     url, password = add_customer(staff, "+13125550170")
     user = f"+13125550170@{HOME}"

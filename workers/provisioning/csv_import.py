@@ -294,7 +294,8 @@ def count_outcomes(write: WriteRequest, changes: ChangedRecords) -> dict[str, in
 def describe_first_edits(edits: Collection[Edit]) -> Iterator[str]:
     """Yield a line for each of the first edits. Changes come before additions, because they can do more harm."""
     for edit in nsmallest(_MAX_EDITS_SHOWN, edits, key=lambda each: (each.action.startswith("add"), each)):
-        yield f"{edit.action} {edit.id}" + (f": {', '.join(edit.fields)}" if edit.fields else "")
+        details = edit.account if edit.kind == "alias" else ", ".join(edit.fields)
+        yield f"{edit.action} {edit.id}" + (f": {details}" if details else "")
     if len(edits) > _MAX_EDITS_SHOWN:
         yield f"and {len(edits) - _MAX_EDITS_SHOWN:,} more"
 

@@ -90,6 +90,7 @@ def _list_events(context: OperationContext, account: str, since_ms: int, after: 
     except ValueError:
         raise make_invalid_value_error(("after",), "must be the value of `next` from the previous page") from None
     history = HistoryCommands(context.process).open_event_history()
+    events.sort(key=lambda event: event.last_occurrence_ms, reverse=True)  # a repeated event is stored at its first
     subject = account.encode() if "@" in account else b""
     items = [describe_event(history, event, subject, context.operator.tenant) for event in events]
     return EventPage(items=items, next=cursor, begins_ms=history.oldest_event_ms())
