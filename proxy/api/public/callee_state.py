@@ -22,6 +22,10 @@ class CalleeState(NamedTuple):
         gateway_sets: The names of the gateway sets.
         now: The current time, in UTC.
         find_user: Returns the user who has a public number, or an extension of this tenant; None if there is none.
+
+    Example:
+        def describe_incoming_call(self, callee: sipherd.CalleeState) -> str:
+            return "Calls ring the phones." if callee.phone_count else "Calls are rejected: no phone is registered."
     """
 
     name: str
