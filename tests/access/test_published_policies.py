@@ -233,6 +233,7 @@ def start(tmp_path):
     assert [site.kit.log for site in sites if site.kit.count("sipherd:policy_errors")] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "policy",
     [*POLICIES.values(), CARELESS, EVERY_REQUEST, WITH_SERVERS],

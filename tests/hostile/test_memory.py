@@ -87,6 +87,7 @@ def test_mutated_messages_leak_no_memory(flood):
     assert flood.world.transaction_and_timer_counts() == (0, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.compiled
 @pytest.mark.optimised
 def test_leak_check_detects_retained_objects(flood):

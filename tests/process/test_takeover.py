@@ -113,6 +113,7 @@ def cdr_dialog_ids(directory: Path) -> dict[int, list[str]]:
     return {node: [cdr["did"] for cdr in read_cdr_file(directory / f"{node}.cdr")] for node in (1, 2)}
 
 
+@pytest.mark.slow
 def test_pings_byes_and_cdrs_follow_the_active_tag(two, parties, tmp_path):
     one, other = two
     parties.call(one)
@@ -155,6 +156,7 @@ def test_tag_follows_local_virtual_ip(make_server):
         subprocess.run(["ip", "address", "del", *address], capture_output=True, check=False)
 
 
+@pytest.mark.slow
 def test_killed_clusterer_does_not_move_the_tag(two, parties, tmp_path):
     one, other = two
     activate(one, other)
@@ -191,6 +193,7 @@ async def route(request):
 """
 
 
+@pytest.mark.slow
 def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, parties, tmp_path):
     (tmp_path / "policy.py").write_text(RING_TIMEOUT_POLICY.replace("GATEWAY", parties.callee.address))
     script = f'[routing]\nscript = "{tmp_path}/policy.py"\n'

@@ -183,6 +183,7 @@ class RandomScenario(Phones):
         assert leaked_cycle_types() == []
 
 
+@pytest.mark.slow
 def test_request_ends_cleanly_with_random_policy_and_phones(tmp_path: Path) -> None:
     gc.disable()
     try:

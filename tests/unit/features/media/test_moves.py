@@ -578,6 +578,7 @@ def test_without_automatic_moves_silence_is_marked_and_the_cdr_is_prompt(office)
     assert round(finish(office, calls[0])["media"]["seconds_without_relay"]) == 70
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["restart", "command"])
 @pytest.mark.parametrize("fault", ["restart", "crash", "worker", "caller BYE", "callee BYE"])
 def test_second_fault_before_each_message_of_a_move(tmp_path, relay, reason, fault):
@@ -603,6 +604,7 @@ def test_second_fault_before_each_message_of_a_move(tmp_path, relay, reason, fau
     assert position >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["restart", "crash", "command"])
 @pytest.mark.parametrize("is_parked", [False, True], ids=["transfer", "retrieval"])
 def test_new_party_before_each_message_of_a_move(tmp_path, relay, reason, is_parked):

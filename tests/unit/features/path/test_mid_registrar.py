@@ -428,6 +428,7 @@ def test_shared_contact_is_removed_only_with_the_last_device(tmp_path):
     assert site.live_contacts == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_expires", [45, 100, 200, 7_200])
 @pytest.mark.parametrize("options", [THROTTLED, BY_DEVICE, BY_USER, "contact='user'"])
 def test_registration_never_lapses_before_the_expiry_that_a_phone_was_told(tmp_path, options, max_expires):

@@ -175,6 +175,7 @@ def has_reinvite_checks(request, office):
     return request.param
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("also_outside_dialogs", [False, True])
 @pytest.mark.parametrize("status", [0, 481, 501])
 def test_recorder_that_accepts_no_pings_keeps_the_call(

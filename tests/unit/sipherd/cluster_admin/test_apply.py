@@ -62,6 +62,7 @@ def test_all_nodes_check_first_and_the_active_one_reloads_last(tmp_path, holder,
     assert cluster.runs(new)
 
 
+@pytest.mark.slow
 @each_layout
 @each_change
 @pytest.mark.parametrize("undo", [False, True])
@@ -83,6 +84,7 @@ def test_second_run_finishes_one_that_was_interrupted_at_any_step(tmp_path, hold
     assert position > 10 * size
 
 
+@pytest.mark.slow
 @each_layout
 @each_change
 def test_failure_at_any_step_restores_all_nodes_and_keeps_the_edit(tmp_path, holder, size, needs_restart):

@@ -61,6 +61,7 @@ def becomes(directory: Path, title: str, line: str) -> str:
     return "; ".join(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "title", "text"), SECTIONS)
 def test_converted_line_matches_the_golden_file(path, title, text, tmp_path, request):
     lines = [re.split(" +=>(?: |$)", row)[0] for row in text.replace("\n    ", " ").split("\n")]

@@ -75,6 +75,7 @@ def done_by(directory: Path, server: str, source: str, uses: list[str]) -> list[
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", HEADS)
 def test_unset_values_behave_as_in_the_old_server(tmp_path, server, request):
     lines = TABLE.read_text().split("\n")

@@ -104,6 +104,7 @@ def node(context: ChildProcessContext, monkeypatch: pytest.MonkeyPatch) -> Itera
     node.process.database_set.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_intact", [False, True])
 @pytest.mark.parametrize("fault", ["none", "crash", "outage"])
 def test_changes_during_the_load_are_durable_and_no_row_is_lost(node, is_intact, fault):

@@ -242,6 +242,7 @@ def test_directory_stays_empty_while_the_disk_is_full(node, monkeypatch):
     assert node.get("bob") == "{}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use_domain", [True, False])
 @pytest.mark.parametrize("auth", [{"enabled": True}, {"enabled": True, "calculate_ha1": True, "realm": "office"}])
 def test_credentials_are_those_that_a_query_would_return(node, use_domain):

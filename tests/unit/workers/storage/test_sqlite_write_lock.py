@@ -64,6 +64,7 @@ def test_write_between_a_read_and_a_write_is_not_lost(database, other):
     assert database.run_in_transaction(read) == 11
 
 
+@pytest.mark.slow
 def test_unreadable_file_is_down(database, other):
     database.drop_connection()
     other.execute("PRAGMA locking_mode = EXCLUSIVE")

@@ -278,6 +278,7 @@ def event_step(system: System, event: str) -> None:
         system.send(getattr(signal, f"SIG{event}"))()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", EVENTS)
 def test_every_pair_of_events_at_every_moment(first):
     steps_seen: set[Any] = set()
