@@ -187,6 +187,8 @@ def test_call_is_ended_priced_and_downloaded(site, staff):
     assert f"Cost 0.01 Billed to {RECEPTION}" in staff.get(f"/call?id={call_id}").text
     month = time.strftime("%Y-%m")
     wait_for(lambda: "a cost of 0.01" in staff.get(f"/cdrs/{RECEPTION}/list?month={month}").text)
+    assert "a cost of 0.01" in staff.get(f"/cdrs/{RECEPTION}/list?month={month}&total=on").text
+    wait_for(lambda: "Cost: 0.01" in staff.get("/carriers/north").text)
     for query, cost in (("", ""), ("&internal=on", 0.01)):
         workbook = staff.get(f"/cdrs/{RECEPTION}/download?month={month}{query}").body
         sheet = CalamineWorkbook.from_filelike(io.BytesIO(workbook)).get_sheet_by_index(0, load_merged_cells=False)

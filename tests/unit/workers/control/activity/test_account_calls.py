@@ -18,7 +18,7 @@ from workers.cdrs.fields import read_calling_number
 from workers.cdrs.selection import parse_selection
 from workers.cdrs.terms import list_terms
 from workers.control.activity.events import list_account_events, list_accounts, list_call_events
-from workers.control.activity.live_calls import find_live_call, list_live_calls
+from workers.control.activity.live_calls import find_live_call, list_live_calls, search_live_calls
 from workers.control.activity.messages import read_call_messages
 from workers.control.commands import CommandRegistry
 from workers.control.event_text import format_event_sentence
@@ -269,3 +269,10 @@ def test_erasure_overwrites_the_account_and_leaves_the_other_party_its_call(site
         "called an erased user",
     ]
     assert (len(site.calls(ACME)), len(site.ladder(unrelated))) == (1, 2)
+
+
+def test_search_finds_the_newest_live_calls_of_an_outside_number(site):
+    for user, number in ((ANN, MOBILE), (BEN, MOBILE), (RIVAL, MOBILE[:-1] + "3")):
+        site.dial(user, number)
+    both, newest, part = (search_live_calls(site.dialogs, *each) for each in ((MOBILE, 9), (MOBILE, 1), ("555", 9)))
+    assert ({call.caller for call in both}, newest, part) == ({ANN, BEN}, both[:1], [])
