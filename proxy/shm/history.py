@@ -449,8 +449,8 @@ class CallAndRegistrationHistory:
         return sorted(events, key=lambda event: event.last_occurrence_ms, reverse=True)[:max_events]
 
     def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
-        """Yield the events that name user@domain, newest first."""
-        return self._match(make_name_key(aor), aor)
+        """Yield the events of user@domain, newest first. The key of its name has every tenant's with that extension."""
+        return (event for _, event in self.events_of_account(aor, 0, 0))
 
     def _match(self, key: bytes, text: bytes) -> Iterator[HistoryEvent]:
         skipped = 0

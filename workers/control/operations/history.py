@@ -99,8 +99,18 @@ def _list_events(context: OperationContext, account: str, since_ms: int, after: 
 def search_history(context: OperationContext, q: SearchText, limit: PageSize = DEFAULT_PAGE_SIZE) -> SubjectHistory:
     """List the events of any number, address of record, IP address, gateway or node, whether or not a user has it."""
     access.require_all_tenants(context.operator)
+    return _list_subject_events(context, q, HistoryCommands(context.process).resolve_search_term(q), limit)
+
+
+def search_history_literally(context: OperationContext, q: str, limit: int) -> SubjectHistory:
+    """List the events of a text as it is written, without the slow search for numbers that end with it."""
+    access.require_all_tenants(context.operator)
+    return _list_subject_events(context, q, [], limit)
+
+
+def _list_subject_events(context: OperationContext, q: str, names: list[bytes], limit: int) -> SubjectHistory:
     commands = HistoryCommands(context.process)
-    history, names = commands.open_event_history(), commands.resolve_search_term(q)
+    history = commands.open_event_history()
     subject = names[0] if len(names) == 1 else q.strip().encode()
     events = commands.find_events(history, subject, limit) if subject else {}
     return SubjectHistory(

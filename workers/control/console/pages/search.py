@@ -8,7 +8,7 @@ from workers.control.console.rendering import build_url
 from workers.control.console.visit import Redirect, View, Visit, page
 from workers.control.operations.calls import find_calls
 from workers.control.operations.events import without_repeated_remedies
-from workers.control.operations.history import search_history
+from workers.control.operations.history import search_history, search_history_literally
 from workers.control.operations.parameters import MAX_SEARCH_CHARS
 from workers.control.operations.phones import find_phones
 from workers.control.operations.search import Match, search
@@ -27,7 +27,7 @@ def show_results(visit: Visit) -> View | Redirect:
     matches = [(each, _build_match_url(each)) for each in result.items]
     variables: dict[str, Any] = {"q": text, "history": None, "matches": matches, "result": result}
     if text and not context.operator.tenant and not any(each.is_exact for each in result.items):
-        history = search_history(context, text, MAX_EVENTS_SHOWN)
+        history = (search_history_literally if result.items else search_history)(context, text, MAX_EVENTS_SHOWN)
         variables |= {
             "history": history,
             "events": without_repeated_remedies(history.items),
