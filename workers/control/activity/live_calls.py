@@ -56,9 +56,7 @@ def list_live_calls(
 
 def find_live_call(process_context: ChildProcessContext, call_id: str) -> LiveCall | None:
     """Return the call with a Call-ID, or None. Of several, as in a transfer, it is the oldest."""
-    prefix = call_id.encode(errors="replace") + b"\0"
-    rows = [row for batch in _scan_dialogs(process_context) for row in batch if row[0].startswith(prefix)]
-    calls = select_live_calls(rows, b"")
+    calls = select_live_calls(_find_rows(process_context, call_id), b"")
     return _describe_call(DialogView(*min(calls)[1:])) if calls else None
 
 
@@ -70,6 +68,17 @@ def search_live_calls(process_context: ChildProcessContext, text: str, limit: in
     calls = (DialogView(key, record) for _, key, record in sorted(select_live_calls(rows, b""), reverse=True))
     found = (call for call in calls if HistoryEvent.decode(encode_call_event(call, 0)).matches_search(term))
     return [*map(_describe_call, islice(found, limit))]
+
+
+def find_ending_call(process_context: ChildProcessContext, call_id: str) -> LiveCall | None:
+    """Return a call even if it has ended, or None. The history gets it only once its BYEs have their responses."""
+    rows = _find_rows(process_context, call_id)
+    return _describe_call(DialogView(*rows[0])) if rows else None
+
+
+def _find_rows(process_context: ChildProcessContext, call_id: str) -> list[tuple[bytes, bytes]]:
+    prefix = call_id.encode(errors="replace") + b"\0"
+    return [row for batch in _scan_dialogs(process_context) for row in batch if row[0].startswith(prefix)]
 
 
 def _scan_dialogs(process_context: ChildProcessContext) -> Iterator[list[tuple[bytes, bytes]]]:

@@ -158,17 +158,18 @@ def get_call(context: OperationContext, id: CallId) -> Call:
     tenant = context.operator.tenant
     events, live = _find_events(context, id), _find_live_call(context, id)
     messages = [] if tenant else read_call_messages(context.process, id)
-    if not (events or live or messages):
+    dialog = live if live or events else _find_ending_call(context, id)
+    if not (events or dialog or messages):
         raise _make_unknown_call_error(context)
     history = HistoryCommands(context.process).open_event_history()
-    active = None if live is None else _describe_active_call(context, live)
+    known = None if dialog is None else _describe_active_call(context, dialog)
     latest = next((each for each in events if each.kind == EventKind.CALL), events[0] if events else None)
-    facts: dict[str, Any] = {"caller": active.caller if active else "", "callee": active.callee if active else ""}
-    accounts = {*(live.accounts if live else ())}.union(*map(list_accounts, events))
+    facts: dict[str, Any] = {"caller": known.caller if known else "", "callee": known.callee if known else ""}
+    accounts = {*(dialog.accounts if dialog else ())}.union(*map(list_accounts, events))
     return Call(
         call_id=id,
         accounts=sorted(each for each in accounts if access.may_see(context.operator, each)),
-        active=active,
+        active=known if live else None,
         events=[describe_event(history, each, b"", tenant) for each in events],
         messages=[
             SipMessage(
@@ -217,6 +218,11 @@ def _find_events(context: OperationContext, call_id: str) -> list[HistoryEvent]:
 
 def _find_live_call(context: OperationContext, call_id: str) -> live_calls.LiveCall | None:
     call = live_calls.find_live_call(context.process, call_id)
+    return call if call is not None and _is_visible(context, call.accounts) else None
+
+
+def _find_ending_call(context: OperationContext, call_id: str) -> live_calls.LiveCall | None:
+    call = live_calls.find_ending_call(context.process, call_id)
     return call if call is not None and _is_visible(context, call.accounts) else None
 
 

@@ -61,9 +61,9 @@ async function update() {
   if (!ok) throw new Error(page.querySelector("main p")?.textContent ?? "an error");
   if (page.documentElement.dataset.version !== document.documentElement.dataset.version) location.reload();
   if (isUserBusy()) return;
-  for (const fresh of page.querySelectorAll("[data-live]")) {
-    const current = document.getElementById(fresh.id);
-    if (current && !current.isEqualNode(fresh)) replacePart(current, fresh);
+  for (const current of document.querySelectorAll("[data-live]")) {
+    const fresh = page.getElementById(current.id); // it may no longer be live, as when a call has ended
+    if (fresh && !current.isEqualNode(fresh)) replacePart(current, fresh);
   }
 }
 
