@@ -115,7 +115,7 @@ def packages_for(*arguments):
 
 def test_only_the_packages_of_the_selected_tests_are_installed():
     assert packages_for() == packages_for("-k", "anything") == packages_for("-x", "tests/unit/sip") == set()
-    assert packages_for("./tests/e2e/test_status_page.py::test_any") == {"chromium", "iproute2"}
+    assert packages_for("./tests/e2e/test_console.py::test_any") == {"chromium", "npm", "iproute2"}
 
 
 def test_whole_suite_installs_every_package():
