@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
 from proxy.shm.flows import FlowTable
 from proxy.shm.location_table import LocationTable
