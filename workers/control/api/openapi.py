@@ -178,7 +178,7 @@ def _add_settings(schemas: JsonObject, fields: Mapping[str, JsonSchema]) -> None
 def _describe_operation(operation: Operation) -> JsonObject:
     result = operation.types["return"]
     if result is Download:
-        success = {200: {"description": "The file.", "content": {"*/*": {"schema": _FILE_SCHEMA}}}}
+        success = {200: {"description": "The file.", "content": {"application/octet-stream": {"schema": _FILE_SCHEMA}}}}
     elif issubclass(result, Result):
         success = {200: _build_response(inspect.getdoc(result) or "", result.__name__)}
     else:

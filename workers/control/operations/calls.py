@@ -189,7 +189,7 @@ def get_pcap(context: OperationContext, id: CallId) -> Download:
     access.require_all_tenants(context.operator)
     if not (messages := read_call_messages(context.process, id)):
         raise ApiProblem(HTTPStatus.NOT_FOUND, "This node has no messages of that call.")
-    return Download(f"call-{id}.pcap", "application/vnd.tcpdump.pcap", build_pcap(messages))
+    return Download(f"call-{id}.pcap", build_pcap(messages))
 
 
 def end_call(context: OperationContext, id: CallId) -> None:

@@ -32,10 +32,6 @@ MAX_EXPORTED_CALLS: Final = 500_000  # the file is built in memory
 _USUAL_DELAY_MS: Final = 30_000  # a period without an end always lacks its last seconds
 _FIRST_CALLS_PER_BATCH: Final = 250
 _CURSOR: Final = re.compile(r"([0-9]{1,15})\.([0-9]{1,9})")  # an end in ms, and how many calls with it were returned
-_CONTENT_TYPES: Final = {
-    "csv": "text/csv; charset=utf-8",
-    "xlsx": "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
-}
 Problems = Annotated[list[str], Field(description="Why calls may be missing. Bill only if it is empty.")]
 
 
@@ -150,7 +146,7 @@ def export_cdrs(
     with _reading(context, filters) as search:
         write_calls(_limit_calls(search.read()), file, format, None)
     parts = "calls", filters.user or filters.tenant, filters.start, "incomplete" if search.problems else ""
-    return Download(f"{'-'.join(filter(None, parts))}.{format}", _CONTENT_TYPES[format], file.getvalue())
+    return Download(f"{'-'.join(filter(None, parts))}.{format}", file.getvalue())
 
 
 def _limit_calls(batches: Iterable[list[Call]]) -> Iterator[list[Call]]:

@@ -17,5 +17,4 @@ class Download(NamedTuple):
     """A file as the result of an operation. Its `name` may have any characters."""
 
     name: str
-    content_type: str
     content: bytes

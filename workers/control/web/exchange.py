@@ -47,11 +47,11 @@ class WebResponse(NamedTuple):
     headers: tuple[tuple[str, str], ...] = ()
 
 
-def make_download_response(name: str, content_type: str, content: bytes) -> WebResponse:
+def make_download_response(name: str, content: bytes) -> WebResponse:
     """Return a file that a browser saves. Unusual characters in its name are replaced."""
     safe_name = re.sub(r"[^A-Za-z0-9@+._-]", "_", name)[-_MAX_FILE_NAME_CHARS:]
     headers = ("Content-Disposition", f'attachment; filename="{safe_name}"'), ("Cache-Control", "no-store")
-    return WebResponse(HTTPStatus.OK, content, content_type, headers)
+    return WebResponse(HTTPStatus.OK, content, "application/octet-stream", headers)
 
 
 class Rejection(Exception):
