@@ -11,6 +11,7 @@ from typing import Any, Final
 import zmq
 
 from loadtests.machine import processes
+from loadtests.machine.directories import empty_directory
 from loadtests.machine.lossy_links import LossyNodeLinks, node_ip_on_lossy_link
 from loadtests.machine.namespaces import node_static_address
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
@@ -146,8 +147,7 @@ class FaultInjectionNode(Sipherd):
 
     def delete_tables(self) -> None:
         """Delete the node's tables. The node must be stopped."""
-        for path in self.runtime_dir.iterdir():
-            path.unlink()
+        empty_directory(self.runtime_dir)
 
 
 def make_nodes(

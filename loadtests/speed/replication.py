@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine import processes
+from loadtests.machine.directories import empty_directory
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import DOMAIN, Server, ServerFailed, Sipherd, wait_until
 from loadtests.phones.load_generator import compile_load_generator, first_source_port_for_server, run_load_generator
@@ -213,8 +214,7 @@ def _measure_full_sync(first: ClusterNode, second: ClusterNode, args: argparse.N
     loaded_p99_ms = json.loads(output.splitlines()[-1])["p99_ms"]
     wait_for_sync(first, second)
     second.stop()
-    for file in second.runtime_dir.iterdir():
-        file.unlink()
+    empty_directory(second.runtime_dir)
     second.start()
     started_at = time.monotonic()
     _wait_until_all_replicated(first, second, args.phones)

@@ -6,6 +6,7 @@ import time
 
 from sqlalchemy import Engine, text
 
+from loadtests.machine.directories import empty_directory
 from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
@@ -32,9 +33,7 @@ def sizes(node: StorageNode) -> list[int]:
 def kill_and_delete_tables(node: StorageNode) -> None:
     """Kill all processes with SIGKILL and delete the table files."""
     node.kill()
-    for file in (node.directory / "var").iterdir():
-        if file.name != "secret":
-            file.unlink()
+    empty_directory(node.directory / "var", ("secret",))
 
 
 def test_dialogs_are_restored_from_database(url, rows, make_node, sides):

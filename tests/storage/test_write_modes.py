@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 from sqlalchemy import Engine, text
 
+from loadtests.machine.directories import empty_directory
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
@@ -49,8 +50,7 @@ def test_rows_are_loaded_into_an_empty_table(url, end, make_node, make_phone):
         assert phone.try_register(f"u{number}") == 200
     before = [node.ctl("ul_show_contact", table_name="location", aor=f"u{n}") for n in range(20)]
     node.stop() if end == "stop" else node.kill()
-    for file in (node.directory / "var").iterdir():
-        file.unlink()
+    empty_directory(node.directory / "var")
     node.start()
     wait_for(lambda: node.is_registered("u19"))
     wait_for(lambda: node.ctl("db_status")["loaded"])
