@@ -256,6 +256,7 @@ PARAMETERS = {
     "reset_statistics": "core:",
     "gateway_restarted": "nobody",
     "spending_show": "alice@x.example",
+    "history_erase": "alice@x.example",
     "spending_reset": "alice@x.example",
     "help": "ps",
     "history": "caller",
