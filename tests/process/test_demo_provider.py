@@ -142,7 +142,9 @@ def list_session_processes(session: int) -> list[str]:
 
 
 def test_kept_demo_survives_failovers_and_ctrl_c_leaves_nothing(tmp_path):
-    command, environment = [sys.executable, "-m", "sipherd", "demo", "--keep"], {**os.environ, "TMPDIR": str(tmp_path)}
+    # A shell's background job ignores SIGINT, and `./test --all` runs this test in one.
+    command = ["env", "--default-signal=INT", sys.executable, "-m", "sipherd", "demo", "--keep"]
+    environment = {**os.environ, "TMPDIR": str(tmp_path)}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen(command, cwd=SOURCES, env=environment, text=True, start_new_session=True, **pipes) as demo:
         try:
