@@ -16,6 +16,7 @@ from proxy.constants import SIP_PORT
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_NO_REGISTERED_PHONE
 from proxy.limits import causes
 from proxy.numbers.home import Home
+from proxy.numbers.parsing import parse_number
 from proxy.registrar.binding import Binding
 from proxy.registrar.domains import is_ip_address
 from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD
@@ -330,12 +331,14 @@ class HistoryCommands(GatewayTableCommands):
             return [text.encode()]
         if owners := find_owners(self._process_context, text):
             return [owner.encode() for owner in owners]
-        digits = normalize_phone_number(text, Home(self._process_context.config.service.country))
+        home = Home(self._process_context.config.service.country)
+        digits = normalize_phone_number(text, home)
         if not digits or (history.search(text.encode(), 1) and text[0] != "0"):
             return [text.encode()] if text else []
-        names = [
-            key for key, payload in self._registrations_matching(digits) if decode_bindings_without_tombstones(payload)
-        ]
+        # With the service, only users register, and `find_owners` has looked for one with a whole number.
+        is_whole_number = home.country and (number := parse_number(text, home)) is not None and number.is_valid
+        registrations = () if is_whole_number else self._registrations_matching(digits)
+        names = [key for key, payload in registrations if decode_bindings_without_tombstones(payload)]
         names += [
             item
             for item in history.phone_numbers_ending_with(digits[-MIN_DIGITS_FOR_SUFFIX_MATCH:].encode())

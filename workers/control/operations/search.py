@@ -54,7 +54,9 @@ class SearchResult(Result):
 def search(context: OperationContext, q: SearchText) -> SearchResult:
     """Find users, tenants, carriers and calls by a name, an extension, an address, a number or a Call-ID."""
     text = " ".join(_INVISIBLE.sub(" ", q).split())
-    matches = [Match(kind="call", id=text, is_exact=True)] if text and has_call(context, text) else []
+    # Looking for a Call-ID reads all calls in progress, so it is skipped for words, E.164 numbers and addresses.
+    may_be_call_id = text and " " not in text and not text.startswith("+") and not _is_ip_address(text)
+    matches = [Match(kind="call", id=text, is_exact=True)] if may_be_call_id and has_call(context, text) else []
     if text and not context.operator.tenant:
         matches += _find_carriers(context, text)
     problem = ""
