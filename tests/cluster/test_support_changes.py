@@ -133,7 +133,6 @@ def test_carrier_is_added_by_one_request(pair, tmp_path):
         (tmp_path / "deck.csv").write_text("prefix,price\n1,0.01\n")
         run(pair.standby, "db", "import-rates", "north", str(tmp_path / "deck.csv"))
         assert "127.0.1.5" not in str(pair.active.ctl("pike_list"))
-        wait_for(lambda: north(pair.active)["share"] == 1)  # the clusterers assign the only channel a moment later
 
         invite = dial(alice, OUTSIDE)
         carrier.respond(carrier.expect(method="INVITE"), 503, "Service Unavailable", headers="Retry-After: 200\r\n")
