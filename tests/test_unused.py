@@ -18,7 +18,16 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
 # Functions with these decorators are called through them.
-ENTRIES = ["@command", "@register_subcommand", "@model_validator", "@field_validator", "@sipherd.on_*", "@compiles"]
+ENTRIES = [
+    "@page",
+    "@action",
+    "@command",
+    "@register_subcommand",
+    "@model_validator",
+    "@field_validator",
+    "@sipherd.on_*",
+    "@compiles",
+]
 
 # fmt: off
 USED_ELSEWHERE = {
@@ -52,6 +61,8 @@ USED_ELSEWHERE = {
         "priority_and_row_index", "workers_percent",
         "has_no_gaps", "known_rows_after_write", "original_name", "rate_decks",
     },
+    "asyncio calls it": {"connection_made"},
+    "a template reads it": {"view_box"},
     "only tests use them": {
         "rejected_lookup_count",
         "COUNTER_COUNT", "check_hash_table_consistency", "sum_over_all_nodes", "corruption_count",

@@ -25,7 +25,6 @@ from proxy.shm.table_integrity import mark_records_lost, set_intact_since_timest
 from sipherd.cli import cdr_export
 from sipherd.cli.cdr_subcommands import parse_month_ms, parse_time_ms
 from tests.support.sizes import sized
-from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.child_fixtures import close_table_files
 from tests.support.workers.control_client import OPERATOR
 from workers.archiver.process import Archiver
@@ -563,7 +562,7 @@ def test_index_is_built_at_low_priority_and_again_after_a_crash_or_a_deletion(cl
     assert any("cannot index CDRs" in line for line in lines)
     cluster.now_ms += 300_000
     (path,) = run_indexer()
-    assert (path.suffix, path.stat().st_mode & 0o027, node.export()) == (".v1", 0, (written, ""))
+    assert (path.suffix, path.stat().st_mode & 0o027, node.export()) == (".v2", 0, (written, ""))
     cluster.run(11)
     shutil.rmtree(path.parent)
     assert node.export() == (written, "")
@@ -572,7 +571,7 @@ def test_index_is_built_at_low_priority_and_again_after_a_crash_or_a_deletion(cl
 
 def test_rest_api_pages_through_calls_with_equal_ends_and_sums_them(cluster):
     def get(query, path="/api/v1/cdrs"):
-        config = with_setting(node.config, "storage", "urls", ())
+        config = node.config.model_copy(update={"storage": node.config.storage.model_copy(update={"urls": ()})})
         executor = ApiExecutor(SimpleNamespace(config=config), None, None, -1)
         status, body, *_ = executor.execute(WebRequest("GET", path, query, {}, b"", OPERATOR))
         return int(status), json.loads(body)
