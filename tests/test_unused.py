@@ -36,7 +36,7 @@ USED_ELSEWHERE = {
         "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "num_tickets",
         "__call__", "__getattr__", "create_module", "has_location", "persistent_id", "persistent_load",
-        "connection_made", "datagram_received", "eof_received",
+        "eof_received",
         "mtime", "reducer_override", "submodule_search_locations",
     },
     "parameters of OpenSIPS commands": {
@@ -59,10 +59,10 @@ USED_ELSEWHERE = {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
         "modparam_lines", "records_needing_full_write", "subscribe_cseq",
         "priority_and_row_index", "workers_percent",
-        "has_no_gaps", "known_rows_after_write", "original_name", "rate_decks",
+        "has_no_gaps", "known_rows_after_write", "original_name",
     },
-    "asyncio calls it": {"connection_made"},
-    "a template reads it": {"view_box"},
+    "a template reads them": {"has_bars", "left_padding", "start_label", "view_box"},
+    "pydantic calls it": {"handle_invalid_for_json_schema"},
     "only tests use them": {
         "rejected_lookup_count",
         "COUNTER_COUNT", "check_hash_table_consistency", "sum_over_all_nodes", "corruption_count",
