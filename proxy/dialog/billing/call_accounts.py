@@ -60,7 +60,7 @@ def list_callees(record: bytes) -> list[bytes]:
 
 
 def list_transferors(record: bytes) -> list[bytes]:
-    """Return the user who has transferred a call, and the last one who has forwarded or transferred it."""
+    """Return a call's transferor, and the last user to forward or transfer it."""
     users: list[bytes] = []
     _append_if_new(users, read_optional_field_value(record, TRANSFEROR_FIELD))
     _append_if_new(users, read_optional_field_value(record, FORWARDED_BY_FIELD))
@@ -68,7 +68,7 @@ def list_transferors(record: bytes) -> list[bytes]:
 
 
 def is_caller_withheld(record: bytes) -> bool:
-    """Return True if only the caller's own tenant may see who has called."""
+    """Return True if only the caller's own tenant may see the caller's identity."""
     if has_flag(record, FLAG_CALLER_ANONYMOUS) or read_optional_field_value(record, WITHHELD_FIELD):
         return True
     numbers = read_optional_field_value(record, INVOICE_NUMBERS_FIELD)

@@ -6,8 +6,6 @@ from proxy.dialog.encoding.fields cimport read_optional_field_value
 from proxy.dialog.encoding.header cimport read_answered_ms, read_steady_answer_ms, read_steady_end_ms
 from proxy.dialog.view cimport DialogView
 
-cdef dict _rate_by_text
-
 @cython.final
 cdef class Charge:
     cdef public bytes gateway, number, account, destination
@@ -27,6 +25,4 @@ cpdef Charge find_capped_charge(DialogView call)
 cpdef Py_ssize_t compute_cost(DialogView call, Charge charge) except -1
 cdef bint _is_for_payer(Charge charge, bytes record) except -1
 @cython.locals(charge=Charge)
-cdef Charge _decode_charge(bytes line)
-@cython.locals(rate=Rate)
-cdef Rate _decode_rate(bytes text)
+cpdef Py_ssize_t read_cost(bytes record) except -2

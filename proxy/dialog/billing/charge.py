@@ -6,6 +6,8 @@ after a tab. An entry is never changed, so the CDR's `gateways` alone says which
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.billing.rate import Rate
 from proxy.dialog.encoding.fields import read_optional_field_value
@@ -23,9 +25,8 @@ UNPRICED = 0  # such as a voicemail server after a failed forward
 PRICED_BY_DECK = 1
 PRICED_BY_POLICY = 2
 NO_CAP = -1
+NO_COST = -1
 _MAX_ENTRIES = 40
-_MAX_CACHED_RATES = 4_096
-_rate_by_text: dict[bytes, Rate] = {}
 
 
 class Charge:
@@ -108,6 +109,12 @@ def compute_cost(call: DialogView, charge: Charge) -> int:
     return charge.rate.cost(read_duration_ms(call.encoded_record))
 
 
+def read_cost(record: bytes) -> int:
+    """Return the `cost` in the CDR of an ended call; `NO_COST` if it has none."""
+    charge = find_answered_charge(record, False)
+    return NO_COST if charge is None or charge.price_source == UNPRICED else charge.rate.cost(read_duration_ms(record))
+
+
 def read_duration_ms(record: bytes) -> int:
     """Return the duration of an answered call that has ended, as its CDR states it."""
     end = read_steady_end_ms(record)
@@ -120,6 +127,7 @@ def _is_for_payer(charge: Charge, record: bytes) -> bool:
     return charge.account == (read_optional_field_value(record, FORWARDED_BY_FIELD) or read_caller_account(record))
 
 
+@lru_cache(1_024)  # the history, the CDR, the caps and the statistics each read the entry of an ended call
 def _decode_charge(line: bytes) -> Charge | None:
     try:
         gateway, number, source, cap, tenant_cap, offset, destination, account, rate = line.split(b" ", 8)
@@ -134,10 +142,6 @@ def _decode_charge(line: bytes) -> Charge | None:
     return charge
 
 
+@lru_cache(4_096)
 def _decode_rate(text: bytes) -> Rate:
-    rate = _rate_by_text.get(text)
-    if rate is None:
-        if len(_rate_by_text) >= _MAX_CACHED_RATES:
-            _rate_by_text.clear()
-        rate = _rate_by_text[text] = Rate(*map(int, text.partition(b"\t")[0].split(b" ")))
-    return rate
+    return Rate(*map(int, text.partition(b"\t")[0].split(b" ")))

@@ -9,8 +9,9 @@ import orjson
 
 from proxy.dialog.billing.account import extract_user_at_host
 from proxy.dialog.billing.call_accounts import is_caller_withheld, list_callees, list_transferors
-from proxy.dialog.billing.charge import UNPRICED, find_answered_charge, read_duration_ms
+from proxy.dialog.billing.charge import NO_COST, read_cost, read_duration_ms
 from proxy.dialog.billing.default_cause import default_cause
+from proxy.dialog.billing.rate import format_amount
 from proxy.dialog.encoding.decoded import DialogRecord, encode_dialog_record
 from proxy.dialog.encoding.fields import read_optional_field_value
 from proxy.dialog.encoding.header import (
@@ -108,11 +109,11 @@ def encode_call_event(call: DialogView, node: int) -> bytes:
     event = encode_event(_HISTORY_EVENT_KIND_CALL, read_created_ms(p), texts, code, duration_ms, 1, 0, node)
     if not account and has_flag(p, FLAG_CALLER_AUTHENTICATED):
         account = texts[0]
-    event += encode_accounts(texts[0], texts[1], _list_account_texts(encoded_dialog, account, duration_ms))
+    event += encode_accounts(texts[0], texts[1], _list_account_texts(encoded_dialog, account))
     return append_cause(event, read_failure_cause(encoded_dialog)) + _encode_summary(encoded_dialog, is_answered)
 
 
-def _list_account_texts(record: bytes, caller: bytes, duration_ms: int) -> list[bytes]:
+def _list_account_texts(record: bytes, caller: bytes) -> list[bytes]:
     """Return a call's texts for `encode_accounts`."""
     others = list_callees(record)
     callee = others.pop(0) if others else EMPTY_BYTES
@@ -125,16 +126,9 @@ def _list_account_texts(record: bytes, caller: bytes, duration_ms: int) -> list[
         lines = lines[:_MAX_OTHER_ACCOUNTS_BYTES].rpartition(b"\n")[0]
     payer = payer or caller
     withheld = b"1" if is_caller_withheld(record) else EMPTY_BYTES
-    return [caller, payer, _format_cost(record, duration_ms), callee, lines, _format_forwards(record), withheld]
-
-
-def _format_cost(record: bytes, duration_ms: int) -> bytes:
-    """Return the CDR's `cost`; empty if the call has none."""
-    charge = find_answered_charge(record, False)
-    if charge is None or charge.price_source == UNPRICED:
-        return EMPTY_BYTES
-    text = b"%07d" % charge.rate.cost(duration_ms)
-    return text[:-6] + b"." + text[-6:-4] + text[-4:].rstrip(b"0")
+    amount = read_cost(record)
+    cost = EMPTY_BYTES if amount == NO_COST else format_amount(amount).encode()
+    return [caller, payer, cost, callee, lines, _format_forwards(record), withheld]
 
 
 def _format_forwards(record: bytes) -> bytes:
@@ -182,10 +176,7 @@ def add_gateway_calls(calls: Sequence[DialogView], usage: defaultdict[bytes, lis
         gateways = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
         # Without a number, a phone has answered after the gateways failed.
         if gateways and read_answered_ms(record) and read_optional_field_value(record, CALLED_NUMBER_FIELD):
-            duration_ms = read_duration_ms(record)
-            charge = find_answered_charge(record, False)
-            cost = 0 if charge is None or charge.price_source == UNPRICED else charge.rate.cost(duration_ms)
-            usage[gateways].append((duration_ms, cost))
+            usage[gateways].append((read_duration_ms(record), max(read_cost(record), 0)))
 
 
 def awaits_media_statistics(call: DialogView, now: int) -> bool:
