@@ -57,7 +57,8 @@ cdef class GatewayFailover:
     cdef bytes policy_key
     cdef readonly GatewayResult result
     cdef list tried_targets
-    cdef bint was_awaited_by_policy, may_wait_for_channel_quota, has_failed_on_previous_worker
+    cdef bint was_awaited_by_policy, has_failed_on_previous_worker
+    cdef int channel_quota_waits
     cdef GatewaySet members
     cdef FailoverTimeouts timeouts
     cdef GatewaySelector selector

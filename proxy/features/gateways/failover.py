@@ -57,9 +57,9 @@ __all__ = [
 STATUS_UNAVAILABLE = 503
 STATUS_NOT_FOUND = 404
 STATUS_NO_SUCH_DIALOG = 481
-# Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
-# so the caller still retransmits its INVITE if this worker crashes meanwhile.
-CHANNEL_QUOTA_WAIT_S = 0.1
+# The first wait for unused channel quota from other nodes. Each further wait is twice as long, for a busy peer.
+_CHANNEL_QUOTA_WAIT_S = 0.1
+_MAX_CHANNEL_QUOTA_WAITS = 4
 _MIN_WAIT_AFTER_TAKEOVER_S = 2.0  # the 180 may have gone to the failed node, and the gateway has yet to repeat it
 _OUTAGE_STATUSES = (408, 503, 504)
 _CALLEE_REJECTIONS = (486, 600, 603)  # any other gateway would get the same response
@@ -202,7 +202,7 @@ class GatewayFailover:
         self.result = GatewayResult()
         self.tried_targets: list[Target] = []  # the targets of the gateways in `result.tried`
         self.first_branch_index = -1  # index in the fork of the first branch to a gateway
-        self.may_wait_for_channel_quota = True
+        self.channel_quota_waits = 0
         self.slow_gateway: Gateway | None = None  # the first that did not ring in time, until it is tried again
         self.has_retried_slow_gateway = False
         self.refusal: Refusal | None = None  # why the budget has kept a gateway from being tried
@@ -265,8 +265,8 @@ class GatewayFailover:
         while not request.final_status and not request.cancelled:
             gateway = self._select_gateway()
             if gateway is None and not tried and self._should_wait_for_channel_quota():
-                self.may_wait_for_channel_quota = False
-                return request.pause(CHANNEL_QUOTA_WAIT_S)
+                self.channel_quota_waits += 1
+                return request.pause(_CHANNEL_QUOTA_WAIT_S * (1 << (self.channel_quota_waits - 1)))
             if gateway is None or self._is_at_attempt_limit():
                 break
             if self._is_within_budget(gateway) and self._acquire_channel(gateway, True):
@@ -339,7 +339,7 @@ class GatewayFailover:
         return gateway
 
     def _should_wait_for_channel_quota(self) -> bool:
-        return self.may_wait_for_channel_quota and is_node_quota_exhausted(
+        return self.channel_quota_waits < _MAX_CHANNEL_QUOTA_WAITS and is_node_quota_exhausted(
             self.request.worker, self.gateways.state_table, self.members, self.load_balancer_resource
         )
 

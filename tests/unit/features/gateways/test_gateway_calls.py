@@ -11,7 +11,7 @@ import pytest
 
 from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, DialogProfiles, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
-from proxy.features.gateways.failover import CHANNEL_QUOTA_WAIT_S, Gateways
+from proxy.features.gateways.failover import Gateways
 from sipherd.testing import fake_worker
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit
@@ -193,16 +193,18 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("north", "others", "channels", "sent"),
+    ("north", "others", "granted_after_s", "sent"),
     [
-        ({}, {}, 1, [("INVITE", 0.1)]),
-        ({}, {}, 0, [("503", 0.1)]),
-        ({"calls": 5}, {}, 1, [("503", 0.0)]),  # no node has a free channel
-        ({"enabled": False}, {}, 1, [("503", 0.0)]),
-        ({}, {"south": {"uri": "sip:192.0.2.51"}}, 0, [("INVITE", 0.0), ("500", 0.1)]),
+        ({}, {}, 0.05, [("INVITE", 0.1)]),
+        ({}, {}, 0.25, [("INVITE", 0.3)]),
+        ({}, {}, 1.0, [("INVITE", 1.5)]),
+        ({}, {}, 1.6, [("503", 1.5)]),
+        ({"calls": 5}, {}, 0.05, [("503", 0.0)]),  # no node has a free channel
+        ({"enabled": False}, {}, 0.05, [("503", 0.0)]),
+        ({}, {"south": {"uri": "sip:192.0.2.51"}}, 0.1, [("INVITE", 0.0), ("500", 0.1)]),
     ],
 )
-def test_call_waits_for_quota_unused_by_other_node(tmp_path, monkeypatch, north, others, channels, sent):
+def test_call_waits_for_quota_unused_by_other_node(tmp_path, monkeypatch, north, others, granted_after_s, sent):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
     monkeypatch.setattr(fake_worker, "DialogProfiles", partial(DialogProfiles, uses_gateway_quotas=True))
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
@@ -222,11 +224,12 @@ def test_call_waits_for_quota_unused_by_other_node(tmp_path, monkeypatch, north,
     give(0)
     kit.gateway("north", **north)
     output = kit.request("INVITE", "sip:+4930@example.com")
-    give(channels)
-    output += kit.advance(CHANNEL_QUOTA_WAIT_S)
+    output += kit.advance(granted_after_s)
     if others:
         output += kit.answer(output[-1], 503)[1:]
-    output = [datagram for datagram in output + kit.advance(CHANNEL_QUOTA_WAIT_S) if datagram.message.status != 100]
+    give(1)
+    output += kit.advance(max(0.1, sent[-1][1] + 0.1 - granted_after_s))
+    output = [datagram for datagram in output if datagram.message.status != 100]
     assert [(datagram.line.split()[0], round(datagram.at - kit.world.start_time, 1)) for datagram in output] == sent
 
 
