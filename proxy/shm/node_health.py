@@ -20,6 +20,7 @@ NO_ROUTER_KEY: Final = b"@no-router"  # 1 if the interface of a virtual IP has l
 STORED_HASHES_KEY: Final = b"@hashes"  # one bit for each hash function for which subscribers have an HA1
 AWAITS_DATABASE_KEY: Final = b"@awaits-database"  # 1 until the server has reached its databases for the first time
 INVALID_FILES_KEY: Final = b"@invalid-files"  # 1 if the configuration or the policy on disk would prevent a start
+CONSOLE_OPENED_KEY: Final = b"@console"  # 1 once `sipherd console` has opened a port without `[control] http`
 # As in policy_events.py: the low bits belong to the jobs, and the top bit prevents reuse.
 _STATUS_VALUE_BIT_SHIFT: Final = 16
 _ENTRY_RESERVED_BIT: Final = 1 << 62

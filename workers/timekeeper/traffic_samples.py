@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from proxy.limits.counters import ANSWERED_DIALOGS, CREATED_DIALOGS, FAILED_DIALOGS
+from proxy.shm.node_health import CONSOLE_OPENED_KEY, read_health_indicator
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.metric_samples import (
     HOUR_S,
@@ -14,7 +15,7 @@ from workers.runtime.metric_samples import (
     load_traffic_samples,
     save_samples,
 )
-from workers.tables.runtime_dir import CONSOLE_PORT_FILE, HOURLY_STATS_FILE
+from workers.tables.runtime_dir import HOURLY_STATS_FILE
 
 _COUNTERS: Final = (CREATED_DIALOGS, ANSWERED_DIALOGS, FAILED_DIALOGS)
 
@@ -35,7 +36,8 @@ class TrafficSampler:
         if 0 <= now - self._ticked_at < TRAFFIC_SAMPLE_INTERVAL_S:
             return
         self._ticked_at = now
-        if context.config.control.http is None and not self._path.with_name(CONSOLE_PORT_FILE).exists():
+        is_opened = read_health_indicator(context.tables.periodic_task_runs, CONSOLE_OPENED_KEY)
+        if context.config.control.http is None and not is_opened:
             return
         totals = [context.tables.process_table.counter_total(column) for column in _COUNTERS]
         # A total that has decreased was reset by `reset_statistics`.

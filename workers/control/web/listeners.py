@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from proxy.errors import SipherdError
+from proxy.shm.node_health import CONSOLE_OPENED_KEY, publish_health_value
 from workers.control.child_processes import ForkedProcessRunner
 from workers.control.commands import CommandRegistry
 from workers.control.operators import Operator
@@ -99,6 +100,7 @@ class HttpListeners:
             endpoint.address = Endpoint(_LOOPBACK, 0)
             endpoint.listen()
         self._keep_listening(endpoint)
+        publish_health_value(self._context.tables.periodic_task_runs, CONSOLE_OPENED_KEY, 1)
         return endpoint
 
     def _read_recent_port(self) -> int:

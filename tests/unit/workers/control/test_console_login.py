@@ -28,6 +28,7 @@ from workers.control.web.exchange import MAX_BODY_BYTES, MAX_UPLOAD_BYTES
 from workers.control.web.management import ManagementEndpoint
 from workers.control.web.sessions import Login
 from workers.settings.control import ControlSettings
+from workers.timekeeper.traffic_samples import TrafficSampler
 
 HOST = "127.0.0.1:8888"
 ANNA = {"name": "anna", "password": "hidden ä", "access": "support"}
@@ -394,10 +395,16 @@ def test_link_opens_a_free_port_which_reopens_after_a_restart(context, lines, mo
         await server.http.shutdown_gracefully(0.0)
         return [endpoint.address.port for endpoint in server.http.tasks]
 
+    def is_traffic_sampled() -> bool:
+        TrafficSampler(context).tick(int(time.time()))
+        return (context.config.node.runtime_dir / "hour.json").exists()
+
     links = []
     with socket.create_server(("127.0.0.1", 0)) as other_program:
         monkeypatch.setattr("workers.control.web.listeners.CONTROL_PORT", other_program.getsockname()[1])
+        assert not is_traffic_sampled()
         ports = asyncio.run(run_server(True))
+        assert is_traffic_sampled()
         assert ports == [links[0].port] != [other_program.getsockname()[1]]
     assert asyncio.run(run_server(False)) == ports
     assert all("management interface listening" in line for line in lines)
