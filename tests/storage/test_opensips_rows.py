@@ -230,7 +230,7 @@ TYPES_BY_DATABASE = {
     "postgresql": {"chars": "VARCHAR", "time": "TIMESTAMP WITHOUT TIME ZONE", "big": "BIGSERIAL"}
     | {"unsigned": "INTEGER", "int": "INTEGER", "two": "", "kv": ""},
 }
-FAR_EXPIRY = int(time.time()) + 3_000
+FAR_EXPIRY = int(time.time()) + 86_400
 ROWS: list[dict[str, object]] = [
     {"contact_id": 2**62 + 5, "username": "plain", "domain": "example.com", "expires": FAR_EXPIRY}
     | {"contact": "sip:plain@192.0.2.1:5060", "q": 0.5, "methods": 5951, "callid": "a@b"}

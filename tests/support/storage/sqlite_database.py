@@ -28,7 +28,7 @@ NOW = int(time.time())
 
 def phone(contact: bytes, flow: int = 0) -> Binding:
     binding = Binding(contact, b"call", 1)
-    binding.expires_at, binding.modified_at, binding.origin_node = NOW + 3_600, NOW, 7
+    binding.expires_at, binding.modified_at, binding.origin_node = NOW + 86_400, NOW, 7
     if flow:
         binding.instance, binding.reg_id = b"<urn:uuid:1>", flow
     return binding

@@ -40,6 +40,13 @@ NORTH = {"rejected_by": rejection_sources.REJECTED_BY_GATEWAY + b"north", "gatew
 GATEWAYS = {"c": {"members": {"north": {"uri": "sip:192.0.2.8"}, "south": {"uri": "sip:192.0.2.9"}}}}
 
 
+@pytest.fixture(autouse=True)
+def current_time(monkeypatch):
+    """Date the events by the test's start, because the pages read the real clock, and the import may be long ago."""
+    monkeypatch.setitem(globals(), "NOW", int(time.time()))
+    monkeypatch.setitem(globals(), "CALL", CALL._replace(at_ms=NOW * 1_000))
+
+
 @pytest.fixture
 def context(context):
     settings = {"gateways": GATEWAYS}
@@ -296,7 +303,7 @@ def test_history_takes_an_unquoted_number_and_still_a_count(context, timekeeper,
 def test_gateway_rejections_are_flagged_for_an_hour_with_last_response(context, timekeeper):
     for number, (minutes, code) in enumerate(((61, 500), (59, 501), (58, 502), (57, 503))):
         assert "No problems detected." in page(context)
-        at_ms = int(time.time() - 60 * minutes) * 1_000  # NOW may be minutes ago
+        at_ms = (NOW - 60 * minutes) * 1_000
         call = CALL._replace(at_ms=at_ms, call_id=b"%d" % number, **NORTH)
         timekeeper.record_event(call._replace(code=code, gateways=b"south north"))
     text = visible_text(page(context))
