@@ -158,6 +158,7 @@ def report_waiting_messages(provider):
 
 
 def serve_without_the_database(provider):
+    """Carol must be unchanged so far: a node rejects a user whose change it has noticed, but could no longer read."""
     provider.pair.wait_until_ready()
     provider.run_sql("ALTER TABLE subscriber RENAME TO away")
     assert provider.rejection(provider.bob, "#67#").startswith("503")
@@ -202,9 +203,9 @@ def test_every_feature_works_with_softphones(tmp_path):
         forward_by_star_code(provider)
         reach_the_spending_cap(provider)
         forward_by_condition(provider)
+        serve_without_the_database(provider)
         reject_calls(provider)
         report_waiting_messages(provider)
-        serve_without_the_database(provider)
         fail_over_while_a_forward_rings(provider)
         throttle_a_password_guesser(provider)
         assert not any("policy failed" in node.log for node in pair.nodes)
