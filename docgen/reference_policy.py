@@ -23,6 +23,9 @@ policies import. [The routing policy](../policy.md) explains how they work toget
 SECTION = re.compile(r"([A-Z][a-z]+):\n(.*)", re.DOTALL)
 LIST_SECTIONS = {"Args": "Arguments", "Attributes": "Attributes", "Raises": "Raises"}
 PRIVATE_BASES = {
+    "RequestPbx": "proxy/api/public/request_pbx.py",
+    "RequestDialog": "proxy/api/public/request_dialog.py",
+    "RequestLookup": "proxy/api/public/request_lookup.py",
     "RequestEditor": "proxy/api/public/request_editor.py",
     "RequestFields": "proxy/api/public/request_fields.py",
 }

@@ -11,7 +11,9 @@ from typing import Any
 import cython
 
 from proxy.api.public.reply import to_public_reply
-from proxy.api.public.request import recipient_supports, to_public_request, transfer_call
+from proxy.api.public.request import to_public_request
+from proxy.api.public.request_dialog import recipient_supports
+from proxy.api.public.request_pbx import transfer_call
 from proxy.constants import DIALOG_FORMING_METHODS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.errors import BadMessage

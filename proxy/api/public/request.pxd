@@ -1,18 +1,17 @@
 cimport cython
+
 from proxy.api.public.headers cimport format_header_lines
 from proxy.api.public.operations cimport follow_if_redirected, make_authorization, save_and_respond
 from proxy.api.public.reply cimport RelayResult, unwrap_relay_result, to_public_relay_result
-from proxy.api.public.request_editor cimport RequestEditor
+from proxy.api.public.request_pbx cimport RequestPbx
 from proxy.api.public.server cimport MappedAwaitable
 from proxy.api.public.values cimport (
     validate_and_encode_next_hop,
-    parse_uri_from_policy,
     copy_target,
     decode_text,
     encode_text,
     to_internal_target,
     to_public_target,
-    to_public_user,
 )
 from proxy.core.default_target cimport find_default_target
 from proxy.core.proxy_request cimport ProxyRequest
@@ -20,20 +19,17 @@ from proxy.core.relay_future cimport RelayFuture
 from proxy.features.access.sender_check cimport may_relay, may_save
 from proxy.features.auth.address_groups cimport AddressGroups
 from proxy.features.caller_id.presentation cimport protect_caller_id
-from proxy.features.dialog_tracking.call_tracker cimport CallTracker
-from proxy.features.dialog_tracking.profiles cimport add_to_profile, remove_from_profile, track_call
+from proxy.features.dialog_tracking.profiles cimport track_call
 from proxy.features.gateways.failover cimport relay_to as relay_to_gateways
 from proxy.registrar.lookup cimport Target as InternalTarget
 from proxy.sip.grammar cimport as_bytes, ensure_str
-from proxy.sip.uri cimport parse_uri
 
 @cython.final
-cdef class Request(RequestEditor):
+cdef class Request(RequestPbx):
     pass
 
 @cython.locals(view=Request)
 cpdef Request to_public_request(ProxyRequest request)
-cpdef bint recipient_supports(ProxyRequest request, str method) except -1
 @cython.locals(unwrapped=list)
 cdef list _unwrap_targets(object targets)
 @cython.locals(target=InternalTarget)
@@ -47,5 +43,3 @@ cdef bint _is_ack(ProxyRequest request) except -1
 cdef object _unwrap_gateways(object gateways)
 @cython.locals(groups=AddressGroups)
 cdef object _find_address_row(ProxyRequest request, object group, object pattern)
-@cython.locals(calls=CallTracker)
-cdef bint _restore_route(ProxyRequest request) except -1

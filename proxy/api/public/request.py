@@ -3,26 +3,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection, Iterable, Mapping
-from typing import Any, Literal
+from collections.abc import Awaitable, Collection, Iterable
+from typing import Any
 
 import cython
 
 from proxy.api.branch_hook import BranchHook
 from proxy.api.public.accounts import with_settings
-from proxy.api.public.gateway_choice import has_gateway_with_capacity, select_gateways
 from proxy.api.public.headers import NewHeaders, format_header_lines
 from proxy.api.public.operations import (
     follow_if_redirected,
     make_authorization,
     save_and_respond,
     save_without_response,
-    start_transfer,
 )
-from proxy.api.public.rate import Rate, find_public_rate
-from proxy.api.public.records import Dialog
 from proxy.api.public.reply import RelayResult, to_public_relay_result, unwrap_relay_result
-from proxy.api.public.request_editor import RequestEditor
+from proxy.api.public.request_pbx import RequestPbx
 from proxy.api.public.server import MappedAwaitable
 from proxy.api.public.trusted_peers import find_trusted_peer
 from proxy.api.public.values import (
@@ -33,10 +29,8 @@ from proxy.api.public.values import (
     copy_target,
     decode_text,
     encode_text,
-    parse_uri_from_policy,
     to_internal_gateway_list,
     to_internal_target,
-    to_public_selected_gateway,
     to_public_target,
     validate_and_encode_next_hop,
 )
@@ -44,38 +38,26 @@ from proxy.core.history import note_callee
 from proxy.core.policy_acks import relay_ack
 from proxy.core.policy_rejections import reply_with_cause
 from proxy.core.policy_usage import MissingAwaitDetector
-from proxy.core.proxy_request import ProxyRequest, lookup_contacts
+from proxy.core.proxy_request import ProxyRequest
 from proxy.core.relay_future import RelayFuture
 from proxy.dialog.billing.call_accounts import add_callee
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_POLICY, REJECTED_NO_REGISTERED_PHONE
-from proxy.dialog.validation import Validity
 from proxy.features.access.sender_check import may_relay, may_save
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
-from proxy.features.auth.user_lookup import UserLookup, resolve_alias
-from proxy.features.b2bua.parking import park, retrieve_parked_call, transfer_caller_when_callee_hangs_up
-from proxy.features.b2bua.remote_party import InDialogRequestRecipient
-from proxy.features.blf.subscribe import handle_blf_subscribe
 from proxy.features.caller_id.presentation import protect_caller_id
-from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.profiles import add_to_profile, remove_from_profile, track_call
-from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES, find_routes
+from proxy.features.dialog_tracking.profiles import track_call
+from proxy.features.gateways.failover import DEFAULT_FAILOVER_STATUSES
 from proxy.features.gateways.failover import relay_to as relay_to_gateways
-from proxy.features.media.quality_reports import accept_quality_report
 from proxy.features.path.edge_proxy import take_route_to_shared_contact
-from proxy.features.pbx_accounts.number_lookup import lookup_number
-from proxy.features.pickup.call_pickup import pick_up
-from proxy.features.recording.operations import RecordingOptions, find_default_max_gap, record_to
 from proxy.features.redirect.call_forwarding import start_forward
 from proxy.features.redirect.parallel_forward import is_relay_running, leads_to_voicemail, make_forward_target
 from proxy.features.spending.budget import Budget
-from proxy.features.sql_location.on_demand import fetch_bindings_of_new_uri
 from proxy.gateways.routes import Routes
 from proxy.limits.causes import CAUSES
 from proxy.registrar.lookup import Target as InternalTarget
 from proxy.sip.grammar import as_bytes, ensure_str
-from proxy.sip.uri import parse_uri
 
 if not cython.compiled:
     from proxy.core.default_target import find_default_target
@@ -85,7 +67,7 @@ Targets = Target | Uri | str | Iterable[Target | Uri | str]
 
 @cython.no_gc
 @cython.cclass
-class Request(RequestEditor):
+class Request(RequestPbx):
     """A SIP request, as passed to a handler.
 
     The handler must `reply`, `save`, `relay` or `drop`. After an awaited relay has failed, it may
@@ -200,161 +182,6 @@ class Request(RequestEditor):
                 await request.relay_to("carriers")
         """
         return MissingAwaitDetector("check_trusted", find_trusted_peer(self, self._request.source))
-
-    # -- finding targets ---------------------------------------------------------------------------
-
-    def lookup(self, uri: str | Uri | None = None, *, any_method: bool = False) -> list[Target]:
-        """Return the reachable registered contacts that support this method, highest q first.
-
-        Args:
-            uri: The user's address of record; by default the Request-URI.
-            any_method: Include the contacts whose Allow header lacks this method.
-
-        Raises:
-            ValueError: The URI is invalid.
-
-        Example:
-            await request.relay(request.lookup() + request.lookup("sip:reception@example.com"))
-        """
-        aor = None if uri is None else parse_uri_from_policy(uri).raw
-        targets = lookup_contacts(self._request, aor, "") if any_method else self._request.lookup(aor)
-        return [to_public_target(target) for target in targets]
-
-    def alias_lookup(self) -> Awaitable[bool]:
-        """Replace an alias in the Request-URI with its user, from the `dbaliases` table.
-
-        Returns:
-            False if the Request-URI is not an alias.
-
-        Example:
-            await request.alias_lookup()
-            request.relay(request.lookup())
-        """
-        return MissingAwaitDetector("alias_lookup", self._replace_alias())
-
-    async def _replace_alias(self) -> bool:
-        request = self._request
-        user_lookup = request.worker.features.get(UserLookup)
-        resolved = None if user_lookup is None else await resolve_alias(user_lookup, request.uri)
-        if resolved is None:
-            return False
-        request.forwarding.request_uri = resolved
-        self._request._uri = None
-        await fetch_bindings_of_new_uri(request)
-        return True
-
-    def lookup_number(self, uri: str | Uri | None = None, *, number_format: str = "") -> Awaitable[list[Target]]:
-        """Return the contacts of the user who has a number as name or alias. The Request-URI stays as it is.
-
-        A PBX account gets the number in place of its Contact's user part, and may present the caller's number while
-        this call lasts, in order to forward it. Call `screen_caller_id` first.
-
-        Args:
-            uri: The number in a local domain; by default the Request-URI.
-            number_format: How a relay to these contacts writes public numbers: "plus" (+49305552123), "digits"
-                (49305552123) or "national" (0305552123). By default they stay as they are.
-
-        Raises:
-            ValueError: The URI or the format is invalid.
-
-        Example:
-            await request.relay(await request.lookup_number())
-        """
-        number = self._request.uri if uri is None else parse_uri_from_policy(uri)
-        awaitable = lookup_number(self._request, number, number_format)
-        return MappedAwaitable(MissingAwaitDetector("lookup_number", awaitable), _public_targets)
-
-    def routes(self, number: str = "", *, group: int | None = None) -> Routes:
-        """Return the gateways that the `dr_rules` table lists for a number, for `relay_to`.
-
-        Args:
-            number: The number; by default the user part of the Request-URI.
-            group: The rule group; by default the caller's group in `dr_groups`.
-
-        Returns:
-            The gateways. The result is false if no rule matches.
-
-        Raises:
-            RuntimeError: No gateway set has `table = "dr_gateways"`.
-
-        Example:
-            if routes := request.routes():
-                await request.relay_to(routes)
-        """
-        request = self._request
-        uri_number = request.worker.emergency_call_matcher.dialled_number(parse_uri(request.forwarding.request_uri))
-        dialled_number = ensure_str(number) or uri_number.decode("utf-8", "replace")
-        caller = parse_uri(request.message.from_uri)
-        return find_routes(request.worker, dialled_number, caller, group)
-
-    def rate(self, gateway: str | Gateway) -> Rate | None:
-        """Return what a gateway's carrier charges for the number in the Request-URI.
-
-        Returns:
-            The rate; None if the gateway has no rate deck, or its deck lacks or blocks the number. Emergency numbers
-            and short codes have none.
-
-        Raises:
-            ValueError: There is no such gateway.
-
-        Example:
-            for gateway in request.select_gateways("carriers"):
-                if rate := request.rate(gateway):
-                    request.log("price", carrier=gateway.name, per_minute=rate.per_minute)
-        """
-        return find_public_rate(self._request, str(gateway))
-
-    def has_free_gateway(self, gateways: str | Routes, *, resource: str = "") -> bool:
-        """Return True if a gateway of a set is enabled, up and below its call limit.
-
-        No channel is reserved, so a `relay_to` that follows can still fail with 503.
-
-        Args:
-            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
-            resource: Count only this load_balancer resource.
-
-        Raises:
-            ValueError: There is no such `[gateways.NAME]` section. A table's set without rows gives 404 instead.
-
-        Example:
-            await request.relay_to("agents" if request.has_free_gateway("agents") else "voicemail")
-        """
-        return has_gateway_with_capacity(self._request, gateways, resource)
-
-    def select_gateways(
-        self,
-        gateways: str | Routes,
-        *,
-        key: str | Uri | None = None,
-        resource: str = "",
-        turn: int | None = None,
-        skip: Literal["unavailable", "unresponsive", "none"] = "unavailable",
-    ) -> list[Gateway]:
-        """Return the usable members of a set, in the order in which `relay_to` would try them.
-
-        No channel is reserved yet. A loop that relays to each gateway loses the failover rules of `relay_to`, so
-        change the request for each gateway in `on_branch` instead.
-
-        Args:
-            gateways: The name of a `[gateways.NAME]` section, or the result of `routes()`.
-            key: Requests with the same key get the same first gateway while it is up.
-            resource: Count only this load_balancer resource.
-            turn: A round-robin counter. If given, it overrides `key` and the set's order and
-                priorities. Each gateway comes first in proportion to its weight, without bursts.
-            skip: Which gateways that are down or suspended to leave out: all that are
-                "unavailable", only "unresponsive" ones until pings succeed, or "none". The others
-                come last, such as one that has responded to calls with 503.
-
-        Raises:
-            ValueError: There is no such set, or `skip` is unknown.
-
-        Example:
-            names = [gateway.name for gateway in request.select_gateways("carriers")]
-            request.log("carriers in use", names=names)
-        """
-        encoded_key = None if key is None else encode_text(key)
-        selection = select_gateways(self._request, gateways, encoded_key, resource, turn, skip)
-        return [to_public_selected_gateway(routes) for routes in selection]
 
     # -- responding and forwarding ----------------------------------------------------------------
 
@@ -676,298 +503,6 @@ class Request(RequestEditor):
         awaitable = follow_if_redirected(self._request, unwrap_relay_result(result), max_redirects)
         return MappedAwaitable(MissingAwaitDetector("follow_redirect", awaitable), self._to_public_relay_result)
 
-    # -- dialogs ----------------------------------------------------------------------------------
-
-    @property
-    def in_dialog(self) -> bool:
-        """True for an in-dialog request. Such requests go to `on_in_dialog` handlers, so this is
-        always False in an `on_request` handler.
-        """
-        return self._request.in_dialog
-
-    @property
-    def came_by_our_route(self) -> bool:
-        """True if the request has the signed Route entry that this server added with Record-Route,
-        which proves that it belongs to a dialog set up through this server.
-        """
-        return self._request.has_own_route
-
-    @property
-    def from_caller(self) -> bool:
-        """False if this is an in-dialog request that the callee has sent; else True."""
-        return self._request.forwarding.is_sent_by_caller
-
-    @property
-    def dialog(self) -> Dialog | None:
-        """The tracked dialog that this request belongs to or has created; None if there is none."""
-        dialog = self._request._dialog()
-        return None if dialog is None else Dialog(dialog, self._request)
-
-    def create_dialog(self, flags: str = "", *, timeout: int = 0, tag: str = "") -> bool:
-        """Start tracking the call now and set its options. Call this before `relay`.
-
-        Args:
-            flags: OpenSIPS' dialog flags: B, P, p, R, r and E. docs/dialogs.md explains each.
-            timeout: The maximum call duration in seconds; by default `[dialog] default_timeout`.
-            tag: The sharing tag; by default `[dialog] sharing_tag`.
-
-        Returns:
-            False if the dialog table is full.
-
-        Raises:
-            ValueError: The request is not an initial INVITE, or a flag or the tag is unknown.
-            RuntimeError: `[dialog]` is not enabled.
-
-        Example:
-            request.create_dialog("B", timeout=3600)
-        """
-        return track_call(self._request, flags, timeout, tag)
-
-    def join_profile(self, name: str, value: str = "", *, limit: int | None = None) -> bool:
-        """Count the call in a dialog profile until it ends. The check and the count are atomic.
-
-        Args:
-            name: A profile that `[dialog]` declares.
-            value: The value to count under, such as an account.
-            limit: The maximum number of concurrent calls. Emergency calls ignore it.
-
-        Returns:
-            False if the limit is reached or the dialog table is full.
-
-        Raises:
-            RuntimeError: `[dialog]` is not enabled.
-
-        Example:
-            if not request.join_profile("caller", user.aor, limit=2):
-                request.reply(486, "Too many calls")
-        """
-        return add_to_profile(self._request, name, value, limit)
-
-    def leave_profile(self, name: str, value: str = "") -> bool:
-        """Stop counting the call in a dialog profile; return False if it was not counted there.
-
-        Example:
-            request.leave_profile("trunk", "north")
-        """
-        return remove_from_profile(self._request, name, value)
-
-    def validate_dialog(self) -> Validity:
-        """Check the CSeq, Request-URI and Route of an in-dialog request against its dialog.
-
-        Returns:
-            `VALID`, `BAD_CSEQ`, `BAD_TARGET`, `BAD_ROUTES` or `NO_DIALOG`.
-
-        Example:
-            if request.validate_dialog() == sipherd.Validity.BAD_CSEQ:
-                request.reply(403, "Out of order")
-        """
-        calls = self._request.worker.features.get(CallTracker)
-        return Validity.NO_DIALOG if calls is None else calls.validate_in_dialog_request(self._request.forwarding)
-
-    def fix_route(self) -> bool:
-        """Restore the Request-URI and Route of an in-dialog request from its tracked dialog.
-
-        Returns:
-            False if the dialog is not tracked.
-
-        Example:
-            @sipherd.on_in_dialog("BYE")
-            async def hang_up(request: sipherd.Request) -> None:
-                request.fix_route()
-        """
-        return _restore_route(self._request)
-
-    def peer_supports(self, method: str) -> bool:
-        """Return True if the party that will receive this in-dialog request supports the SIP method `method`.
-
-        In a tracked dialog, the result is True only for a registered phone whose Allow header lists
-        the method. Without dialog tracking it is always True, because the server could not handle
-        the request itself. For a REFER, it is False whenever the server would perform the transfer
-        by default.
-
-        Example:
-            @sipherd.on_in_dialog("REFER")
-            async def refer(request: sipherd.Request) -> None:
-                if not request.peer_supports("REFER"):
-                    await request.transfer(music="hold")
-        """
-        return recipient_supports(self._request, method)
-
-    # -- PBX features -----------------------------------------------------------------------------
-
-    def transfer(
-        self,
-        *,
-        cancel_on_hang_up: bool = False,
-        notify: Literal["progress", "result", "never"] = "progress",
-        music: str = "",
-        renegotiate: bool = False,
-        headers: Collection[str] = (),
-    ) -> Awaitable[None]:
-        """Perform the call transfer that an in-dialog REFER requests, with options that override the server's defaults.
-
-        The call to the transfer target enters the INVITE handler, and is billed to the transferor.
-
-        Args:
-            cancel_on_hang_up: Cancel that call if the transferor hangs up before it is answered.
-            notify: The transferor gets a NOTIFY for all "progress", only for the "result", or
-                "never" and a BYE at once.
-            music: The URI of a music-on-hold server for the transferee, or "hold".
-            renegotiate: Ask the transferee for a new SDP offer.
-            headers: The headers in the Refer-To URI to put into the new INVITE, besides User-to-User, such as
-                `["X-Ticket", "X-Agent-*"]`. Identity and routing headers are never passed on.
-
-        Raises:
-            ValueError: The request is not an in-dialog REFER, or an option is invalid.
-            RuntimeError: `[dialog]` is not enabled.
-
-        Example:
-            @sipherd.on_in_dialog("REFER")
-            async def refer(request: sipherd.Request) -> None:
-                await request.transfer(music="sip:moh@192.0.2.20")
-        """
-        awaitable = transfer_call(self._request, cancel_on_hang_up, notify, music, renegotiate, headers)
-        return MissingAwaitDetector("transfer", awaitable)
-
-    def record_to(
-        self,
-        recorders: str,
-        *,
-        profile: str = "",
-        headers: Mapping[str, str] | None = None,
-        network: str = "",
-        caller: str | Uri = "",
-        callee: str | Uri = "",
-        required: bool = False,
-        max_gap: float | None = None,
-    ) -> bool:
-        """Have a SIPREC recorder record this call, which also needs `anchor_media()`.
-
-        For an initial INVITE, the recording starts at the answer. For an in-dialog request, it starts now. A call has
-        one recording: a second `record_to()` replaces the first for an initial INVITE, and changes nothing later.
-
-        Args:
-            recorders: The name of a `[gateways.NAME]` section. One of its members records at a time.
-            profile: "srtp" always encrypts the audio to the recorder, and "rtp" never. By default it is
-                encrypted if a party's is.
-            headers: Further headers for the INVITE to the recorder.
-            network: The name of the relay's interface from which the recorder gets the audio.
-            caller: The caller in the metadata, as a URI or as "Name <URI>". It overrides the caller's Privacy.
-            callee: The callee in the metadata, in the same form.
-            required: Reject a new call with 503 if no recorder or relay is available, unless it is an emergency call.
-                Call `anchor_media()` first.
-            max_gap: End the call, unless it is an emergency call, once it has been unrecorded for this many seconds
-                in a row: 2 to 3,600, or 0 for never. The default is 0, or with `required` the set's `silence` plus 6,
-                but at least 10.
-
-        Returns:
-            False if the call has been rejected, is not tracked, or no media relay is configured. For an in-dialog
-            request, also if the call is not anchored or has other recorders. With `required`, an emergency call
-            always gives True.
-
-        Raises:
-            ValueError: There is no such gateway set, or another argument is invalid.
-
-        Example:
-            request.anchor_media()
-            request.record_to("recorders", headers={"X-Customer": "acme"})
-        """
-        if max_gap is None:
-            max_gap = find_default_max_gap(self._request.worker, recorders) if required else 0
-        options = RecordingOptions(recorders, profile, network, str(caller), str(callee), max_gap)
-        return record_to(self._request, options, headers or {}, required)
-
-    def park(self, slot: str, *, timeout: int = 120, recall_to: str | Uri | None = None, music: str = "") -> bool:
-        """Answer this INVITE and park the caller. This needs `[dialog]`.
-
-        Args:
-            slot: The name of the parking slot.
-            timeout: Seconds until the call is recalled.
-            recall_to: The URI to recall; by default the user who parked the call.
-            music: The URI of a music-on-hold server; by default `[media] music` is played.
-
-        Returns:
-            False if the slot is occupied.
-
-        Example:
-            if request.is_transfer:
-                request.park("701")
-        """
-        return park(
-            _unless_parallel(self._request), as_bytes(slot), timeout, encode_text(recall_to or ""), as_bytes(music)
-        )
-
-    def unpark(self, slot: str, *, other_domains: bool = False) -> Awaitable[bool]:
-        """Connect this INVITE to the call that is parked in a slot.
-
-        Args:
-            slot: The name of the parking slot.
-            other_domains: Also allow callers who are not users of the same domain.
-
-        Returns:
-            False if the slot is empty; no response has then been sent.
-
-        Example:
-            if not await request.unpark("701"):
-                request.reply(404)
-        """
-        awaitable = retrieve_parked_call(_unless_parallel(self._request), encode_text(slot), other_domains)
-        return MissingAwaitDetector("unpark", awaitable)
-
-    def pick_up(self, user: str, *, other_domains: bool = False) -> Awaitable[bool]:
-        """Connect this INVITE to a call that is ringing at another user (call pickup).
-
-        Args:
-            user: The user whose phone is ringing.
-            other_domains: Also allow callers who are not users of the same domain.
-
-        Returns:
-            False if no call is ringing there; no response has then been sent.
-
-        Example:
-            if not await request.pick_up(request.uri.user.removeprefix("**")):
-                request.reply(404)
-        """
-        return MissingAwaitDetector("pick_up", pick_up(_unless_parallel(self._request), as_bytes(user), other_domains))
-
-    def redirect_on_hang_up(self, uri: str | Uri) -> None:
-        """Connect the caller to `uri` when the callee hangs up. Call this before `relay`.
-
-        The new call enters the INVITE handler. This needs `[dialog]`.
-
-        Example:
-            request.redirect_on_hang_up("sip:sales@example.com")
-            request.relay("sip:announcement@192.0.2.20")
-        """
-        transfer_caller_when_callee_hangs_up(self._request, encode_text(uri))
-
-    def accept_subscription(self, *, other_domains: bool = False) -> Awaitable[bool]:
-        """Handle a BLF or presence SUBSCRIBE for a local user, including its authentication.
-
-        Args:
-            other_domains: Also allow subscribers who are not users of the same domain.
-
-        Returns:
-            True if a response was sent. False for any other request, and without `[dialog]`.
-
-        Example:
-            if not await request.accept_subscription():
-                request.reply(489)
-        """
-        return MissingAwaitDetector("accept_subscription", handle_blf_subscribe(self._request, other_domains))
-
-    def accept_quality_report(self) -> bool:
-        """Store a phone's voice quality report (PUBLISH, RFC 6035) with its call, and reply 200.
-
-        Returns:
-            False for any other request; no response has then been sent.
-
-        Example:
-            if not request.accept_quality_report():
-                request.reply(489)
-        """
-        return accept_quality_report(self._request)
-
     def __repr__(self) -> str:
         return f"<Request {self.method} {decode_text(self._request.forwarding.request_uri)}>"
 
@@ -977,29 +512,6 @@ def to_public_request(request: ProxyRequest) -> Request:
     view = Request.__new__(Request)
     view._runner = view._request = request
     return view
-
-
-async def transfer_call(
-    refer: ProxyRequest,
-    cancel_on_hang_up: bool = False,
-    notify: str = "progress",
-    music: str = "",
-    renegotiate: bool = False,
-    headers: Collection[str] = (),
-) -> None:
-    """Perform the call transfer that a REFER requests.
-
-    The INVITE to the transfer target is routed by the policy. `Request.transfer` describes the options.
-    """
-    call = await start_transfer(refer, cancel_on_hang_up, notify, as_bytes(music), renegotiate, headers)
-    if call is not None:
-        assert call.policy is not None
-        await call.policy(call)
-
-
-def recipient_supports(request: ProxyRequest, method: str) -> bool:
-    """Return True if the recipient of an in-dialog request supports `method`."""
-    return InDialogRequestRecipient(request.worker, request._dialog(), request.forwarding).supports(method)
 
 
 def _write_identities(request: ProxyRequest, targets: list[InternalTarget] | None, gateways: Any) -> None:
@@ -1021,10 +533,6 @@ def _public_result(request: ProxyRequest, result: Any) -> RelayResult:
     return to_public_relay_result(request, result)
 
 
-def _public_targets(targets: list[InternalTarget]) -> list[Target]:
-    return [to_public_target(target) for target in targets]
-
-
 def _unwrap_gateways(gateways: Any) -> Any:
     """Convert the `gateways` argument of `relay_to` to its internal form: the name of a gateway
     set, or a list of gateways (`Routes`).
@@ -1038,13 +546,6 @@ def _encode_forwarding_user(user: object) -> bytes:
     if not isinstance(user, User):
         raise TypeError("`by` must be a user from find_user() or authorize()")
     return encode_text(user.aor)
-
-
-def _unless_parallel(request: ProxyRequest) -> ProxyRequest:
-    """Return a request that this server is about to answer itself. Raise RuntimeError for a parallel forward."""
-    if request.parallel_forward is not None:
-        raise RuntimeError("a forward_target() cannot be parked, retrieve a parked call or pick one up")
-    return request
 
 
 def _find_implied_targets(request: ProxyRequest) -> Any:
@@ -1110,9 +611,3 @@ def _find_address_row(request: ProxyRequest, group: int, pattern: str) -> Addres
         return None
     groups: AddressGroups = request.worker.features[AddressGroups]
     return groups.find_source_entry(group, request.source, ensure_str(pattern))
-
-
-def _restore_route(request: ProxyRequest) -> bool:
-    calls = request.worker.features.get(CallTracker)
-    request._uri = None
-    return calls is not None and calls.restore_route_from_dialog(request.forwarding)
