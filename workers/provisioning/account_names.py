@@ -59,19 +59,27 @@ def _normalize(name: str, config: Config) -> str:
     """Return a number or a block in E.164 format, or "" for any other name. Raise ValueError for a mistyped number."""
     if not {*name}.isdisjoint(";%#"):  # `parse_number` would drop a part of a dial string
         return ""
-    is_block, written = name.endswith("*"), name.removesuffix("*")
-    is_number = bool(config.service.country and _WRITTEN_NUMBER.fullmatch(written))
-    is_long = sum(map(str.isdigit, written)) >= _MIN_PUBLIC_DIGITS
-    if not is_block:
-        number = normalize_number(name, config.service.home)
-    else:
-        number = _normalize_block(written, config) if is_number and (is_long or written[0] in "+0") else ""
-    if not number and is_number and is_long and (written[0] == "0" or not written.lstrip("+").isdigit()):
+    written = name.removesuffix("*")
+    number = normalize_number(name, config.service.home) if written == name else _normalize_block(written, config)
+    is_formatted = written.startswith("0") or not written.lstrip("+").isdigit()
+    if not number and _is_written_number(written, config) and _is_long(written) and is_formatted:
         raise ValueError(f"{name} is not a valid phone number. For a range, write the common digits and a *")
     return number
 
 
+def _is_written_number(text: str, config: Config) -> bool:
+    return bool(config.service.country and _WRITTEN_NUMBER.fullmatch(text))
+
+
+def _is_long(text: str) -> bool:
+    """Return True if a text has too many digits for an extension."""
+    return sum(map(str.isdigit, text)) >= _MIN_PUBLIC_DIGITS
+
+
 def _normalize_block(prefix: str, config: Config) -> str:
+    """Return a block of public numbers in E.164 format, or "" if the prefix is not that of public numbers."""
+    if not _is_written_number(prefix, config) or not (_is_long(prefix) or prefix.startswith(("+", "0"))):
+        return ""
     if prefix.startswith("+"):
         return "+" + re.sub(r"\(0\)|\D", "", prefix) + "*"
     for count in range(1, _MAX_BLOCK_DIGITS + 1):  # a numbering plan can read only a whole number

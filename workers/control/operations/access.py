@@ -11,14 +11,14 @@ from workers.control.operators import Operator
 from workers.provisioning.problems import ApiProblem
 
 
-def find_tenant(account: str) -> str:
+def read_domain(account: str) -> str:
     """Return the domain of a user, an alias or a tenant."""
     return account.rpartition("@")[2]
 
 
 def may_see(operator: Operator, account: str) -> bool:
     """Return True if a user, an alias or a tenant is visible to the operator."""
-    return operator.tenant in ("", find_tenant(account))
+    return operator.tenant in ("", read_domain(account))
 
 
 def may_sell(operator: Operator) -> bool:

@@ -107,6 +107,6 @@ def _is_public(context: OperationContext, record_id: str) -> bool:
 
 def _has_number(store: UserStore, entry: ApiWriteOperation[Any]) -> bool:
     """Return True if a user is to present no number, or one that the user has already."""
-    alias_id = f"{entry.body.number}@{access.find_tenant(entry.id)}"
+    alias_id = f"{entry.body.number}@{access.read_domain(entry.id)}"
     alias = AliasStore(store.connection, store.config, ChangedRecords()).find(alias_id)
     return not entry.body.number or alias_id == entry.id or (alias is not None and alias["user"] == entry.id)

@@ -128,13 +128,13 @@ def remove_customer(visit: Visit, user: str) -> Done:
     erases = "erase" in visit.form
     remains = remove_user(visit.context, user, erases)
     message = f"{user} is removed{', and the history is erased' if erases else ''}."
-    return Done(message, build_url("tenants", access.find_tenant(user)), notes=tuple(remains))
+    return Done(message, build_url("tenants", access.read_domain(user)), notes=tuple(remains))
 
 
 @action("/customers/{user}/numbers")
 def add_number(visit: Visit, user: str) -> Done:
     """Give a user a further number or extension."""
-    name = f"{visit.form['id']}@{access.find_tenant(user)}"
+    name = f"{visit.form['id']}@{access.read_domain(user)}"
     alias = records.put_record(visit.context, "aliases", name, {"user": user})
     number = alias["id"].rpartition("@")[0]
     numbers = f"all numbers that begin with {number[:-1]}" if number.endswith("*") else number
