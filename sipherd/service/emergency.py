@@ -11,7 +11,7 @@ from sipherd.service.base import EMERGENCY_PROFILE, TABLE, ServiceBase
 
 _CALLBACK_SECONDS: Final = 1_800
 _LONGEST_CALL_SECONDS: Final = 43_200
-_MAX_CALLERS_PER_NUMBER: Final = 5  # several colleagues may report one fire
+_MAX_CALLERS_PER_NUMBER: Final = 5  # several extensions may report one fire
 
 
 class EmergencyCalls(ServiceBase):

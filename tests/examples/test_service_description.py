@@ -16,7 +16,7 @@ from tests.support.features.service_site import ACME, GATEWAYS, ServiceSite
 from tests.support.sizes import sized
 
 NUMBER, OUTSIDE, PREMIUM, UNASSIGNED = "+13125550100", "+12025550142", "+19005550100", "+13125550199"
-NAMES = ("100", "101", "102")  # the callee and two colleagues
+NAMES = ("100", "101", "102")  # the callee and two more users of its tenant
 TARGETS = (OUTSIDE, PREMIUM, UNASSIGNED, "101", "109")
 PROVIDER = {"numbers": ["+1312555"], "time_zone": "UTC"}
 MODEL = configure_model(UserSettings, sipherd.ServiceSettings(country="US", **PROVIDER))

@@ -56,7 +56,7 @@ def respond_to_refresh(
 ) -> Gateway | None:
     """Respond to a REGISTER that the PBX need not or cannot get, and return that PBX; None if there was no response.
 
-    `has_failed` means that the request was forwarded in vain.
+    `has_failed` means that the request was forwarded, and has failed.
     """
     refresh = find_unchanged_refresh(request)
     registration = None if refresh is None else _read_registration(refresh.binding, members)
