@@ -29,8 +29,8 @@ says how the nodes reach them: as in the tutorial, or over tcp.
 
 With --first FOLDER both nodes start as an older version, and the fault "upgrade" restarts the standby
 as this one. So `--faults upgrade,kill,kill,move,upgrade,move` fails over in both directions of a mixed
-cluster, and then completes a rolling upgrade. The nodes then run the basic provider policy, and no call is
-forwarded.
+cluster, and then completes a rolling upgrade. The fault "in-place" upgrades both nodes without a restart.
+With --first the nodes run the basic provider policy, and no call is forwarded.
 
 Exit status: 1 if a check fails, 77 if namespaces are not permitted.
 """
@@ -70,6 +70,7 @@ _INJECTOR_BY_FAULT_NAME: Final[dict[str, Callable[[ActiveStandbyPair, float], No
     "pause": ActiveStandbyPair.inject_pause,
     "restart": ActiveStandbyPair.inject_restart,
     "upgrade": ActiveStandbyPair.inject_standby_upgrade,
+    "in-place": ActiveStandbyPair.inject_in_place_upgrade,
     "reload": ActiveStandbyPair.inject_reloads,
     "drain": ActiveStandbyPair.inject_graceful_shutdown,
     "spool": ActiveStandbyPair.inject_unwritable_cdr_file,
@@ -132,8 +133,8 @@ def run_calls(
         if has_service:
             pair.has_service, agent_network.traffic.default_scenarios = True, [*ALL_SCENARIOS]
             agent_network.traffic.decks = DECKS
-        for node in pair.nodes:
-            node.source_root = args.first or node.source_root
+        for node in pair.nodes if args.first else ():
+            node.install(args.first)
         users = int(_PHONE_NUMBERS_PER_CALL * args.rate * longest_s)
         agent_network.run_during(lambda: pair.start(users))  # the carriers must respond to health checks
         series = DiallerSeries(agent_network.traffic)

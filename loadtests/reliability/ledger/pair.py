@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -16,6 +18,7 @@ from loadtests.databases.redis_server import RedisServer
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
+from loadtests.nodes.installed_versions import InstalledSipherdVersions
 from loadtests.nodes.node_relay import NodeRelay
 from loadtests.nodes.servers import PROJECT_ROOT, ServerFailed, Sipherd, wait_until
 from loadtests.nodes.tutorial import basic_provider_policy, replace_patterns
@@ -51,6 +54,19 @@ class HighAvailabilityNode(Sipherd):
         self._keepalived_processes: list[subprocess.Popen[bytes]] = []
         network.run_ip_command(node_number, "addr", "add", f"{setup.NODE_IPS[node_number]}/24", "dev", "eth0")
         network.run_ip_command(node_number, "route", "add", "default", "via", ROUTER_IP)
+
+    def install(self, tree: Path) -> None:
+        """Make the compiled source tree `tree` the version that the next start or in-place upgrade runs."""
+        versions = InstalledSipherdVersions(self.directory)
+        versions.install_from("new" if tree == PROJECT_ROOT else "old", tree)
+        self.source_root = versions.current_symlink
+
+    def upgrade_in_place(self) -> None:
+        """Upgrade the running server from an installed older version to this one."""
+        self.install(PROJECT_ROOT)
+        os.kill(self.pid, signal.SIGUSR2)
+        if not wait_until(lambda: " upgraded version=" in self.log, _NODE_STATE_CHANGE_TIMEOUT_S, 0.2):
+            raise ServerFailed(f"node {self.node_number} was not upgraded: {self.log[-600:]}")
 
     def configure(self, peer: HighAvailabilityNode) -> None:
         """Write the configuration and the policy, and create the database."""
@@ -332,9 +348,15 @@ class ActiveStandbyPair:
     def inject_standby_upgrade(self, seconds: float) -> None:
         """Restart the standby with the version in this source tree, as one step of a rolling upgrade."""
         self.standby_node.stop(_NODE_STATE_CHANGE_TIMEOUT_S)
-        self.standby_node.source_root = PROJECT_ROOT
+        self.standby_node.install(PROJECT_ROOT)
         self.standby_node.spawn()
         time.sleep(seconds)
+
+    def inject_in_place_upgrade(self, seconds: float) -> None:
+        """Upgrade the standby and then the active node in place, to the version in this source tree."""
+        for node in (self.standby_node, self.active_node):
+            node.upgrade_in_place()
+            time.sleep(seconds)
 
     def inject_reloads(self, seconds: float) -> None:
         """Reload the active server again and again."""
