@@ -716,7 +716,7 @@ class ServerRequest(PolicyRunner):
         The 100 is postponed, a limited number of times, while the INVITE has been neither forwarded
         nor stored for recovery. The caller then keeps retransmitting, so the call is not lost if
         this worker crashes (rule R20 in ARCHITECTURE.md). A re-INVITE is never stored, so its 100
-        also waits for the next hop's first response.
+        also waits for the next hop's first response, unless this is a B2BUA without a peer to fail over to.
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -726,7 +726,7 @@ class ServerRequest(PolicyRunner):
             if timer == _SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
             server.start_transaction_user_timer(now, worker.trying_delay_s, timer + 1)
-        elif timer < _MAX_TIMES_TO_AWAIT_NEXT_HOP and self._is_unconfirmed_udp_reinvite():
+        elif timer < _MAX_TIMES_TO_AWAIT_NEXT_HOP and self._is_unconfirmed_udp_reinvite() and not self._is_lone_b2bua():
             server.start_transaction_user_timer(now, self.worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
@@ -737,6 +737,11 @@ class ServerRequest(PolicyRunner):
         if fork is None or not fork.is_in_dialog or self.source.transport or not fork.branches:
             return False
         return bool(fork.branches[-1].state <= CALLING)
+
+    def _is_lone_b2bua(self) -> bool:
+        """Return True for a request of a call in B2BUA mode, on a server that is in no cluster."""
+        hiding, tracker = self.forwarding.topology_hiding_state, self.worker.dialog_tracker
+        return hiding is not None and hiding.is_b2bua and tracker is not None and tracker.store.cluster is None
 
     def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.

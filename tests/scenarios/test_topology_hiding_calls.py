@@ -333,7 +333,7 @@ def test_overlapping_reinvite_is_rejected_locally(tmp_path: Path) -> None:
     call = Call(tmp_path, "policy=b2bua dialogs=99")
     call.set_up()
     call.flow.world.worker.trying_delay_s = 3.0
-    call.run("dialog bob INVITE", "reply alice 100")
+    call.run("dialog bob INVITE")
     assert call.flow.run(["wait 0"]) == ["  0.000 bob <- 100 Trying (INVITE)"]
     call.expect(("dialog bob INVITE", "bob <- 500"), ("dialog alice INVITE", "alice <- 491"))
     assert call.flow.phones["bob"].final_response().headers(RETRY_AFTER) == [b"5"]

@@ -39,7 +39,8 @@ def _reject_reinvite_on_glare(forwarding_state: ForwardingState, dialog: Dialog)
     """Reject a re-INVITE with 491 or 500 if another INVITE is pending in the dialog.
 
     The rejection is raised as `RequestRejected`. The status is 500 if the same party sent both
-    INVITEs. A re-INVITE that is not rejected gets 100 Trying at once, as a UA would send it.
+    INVITEs. A re-INVITE that is not rejected gets 100 Trying at once, as a UA would send it. In a
+    cluster, `ServerRequest.on_timer` postpones that until the next hop has responded.
 
     The pending INVITE is found by its transaction key, which the dialog record stores. After a
     worker crash that transaction is gone, and the parties resolve glare themselves.

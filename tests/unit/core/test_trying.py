@@ -109,3 +109,15 @@ def test_100_to_a_reinvite_waits_for_the_next_hop(tmp_path, next_hop_responds, s
     flow.run(["dialog alice INVITE", *(["reply bob 100"] if next_hop_responds else [])])
     assert "100 Trying" not in [datagram.line for datagram in flow.world.wait(seconds - 0.15)]
     assert "100 Trying" in [datagram.line for datagram in flow.world.wait(0.15)]
+
+
+@pytest.mark.parametrize("is_in_cluster", [False, True])
+def test_b2bua_sends_100_to_a_reinvite_at_once_unless_a_peer_could_use_its_retransmission(tmp_path, is_in_cluster):
+    flow = Flow(tmp_path)
+    flow.run(["world policy=b2bua dialogs=99" + " sharing_tag=vip" * is_in_cluster])
+    flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
+    flow.run(["invite alice bob", "reply bob 200", "ack alice"])
+    flow.world.worker.trying_delay_s = 0.2
+    flow.run(["dialog alice INVITE"])
+    assert ("100 Trying" in [datagram.line for datagram in flow.world.wait(0.0)]) != is_in_cluster
+    assert ("100 Trying" in [datagram.line for datagram in flow.world.wait(3.3)]) == is_in_cluster
