@@ -21,6 +21,7 @@ _SECOND_PING_TIMEOUT_MS: Final = 700
 _RESPONSE_TIME_SAMPLES: Final = 30
 _MAX_FAILED_PINGS: Final = 2  # a single one may have crossed the closing of an idle connection
 _STATUS_NO_SUCH_DIALOG: Final = 481
+_STATUSES_FOR_UNSUPPORTED_METHOD: Final = (405, 501)  # they leave the dialog intact (RFC 5057 §5.1)
 
 Probe = Callable[[Callable[[bool], None]], None]
 
@@ -33,8 +34,10 @@ class _Ping(NamedTuple):
 class RecorderCheck:
     """Pings the recorder of one session, and passes what it learns to the `accounts`.
 
-    Only a 2xx shows that the recorder has the session. A 503 may come from a load balancer, or from this server's own
-    transport layer when the recorder's port is closed. A recorder that accepts no OPTIONS gets re-INVITEs instead.
+    A 2xx shows that the recorder has the session. So does a 405 or 501 from a recorder that has never sent a 2xx to a
+    ping. Such a recorder gets no re-INVITE as a check, because SEMS would erase its files. A 503 may come from a load
+    balancer, or from this server's own transport layer when the recorder's port is closed. A recorder that accepts no
+    OPTIONS in either way gets re-INVITEs instead.
 
     `probe` is given if the operator has forbidden those re-INVITEs. It pings the recorder outside the session, and
     calls its argument with True if the recorder is running. A session that is in doubt then counts as lost.
@@ -54,6 +57,7 @@ class RecorderCheck:
         self._response_times_ms: deque[int] = deque([0], maxlen=_RESPONSE_TIME_SAMPLES)  # of the latest pings
         self.stalls_at_ms = 0  # when its silence becomes unusual; 0 unless a ping is overdue
         self._accepts_pings = False
+        self._lacks_options_method = False  # it responds to pings with 405 or 501
         self._has_ping_succeeded = False  # in this session
         self._next_refresh_ms = 0
         self._failed_pings = 0
@@ -94,6 +98,7 @@ class RecorderCheck:
     def learn_from(self, sentinel: RecorderCheck) -> None:
         """Copy the sentinel's OPTIONS support and response time, so that this session's first ping detects a crash."""
         self._accepts_pings = sentinel._accepts_pings
+        self._lacks_options_method = sentinel._lacks_options_method
         self._adopt_response_time(sentinel)
 
     def _adopt_response_time(self, sentinel: RecorderCheck) -> None:
@@ -166,7 +171,9 @@ class RecorderCheck:
                 self.leg.abandon_ping(ping.cseq)
 
     def _on_ping_status(self, sent_at_ms: int, status: int) -> None:
-        if 200 <= status < 300:
+        is_unsupported = status in _STATUSES_FOR_UNSUPPORTED_METHOD
+        self._lacks_options_method |= is_unsupported and not self._accepts_pings
+        if 200 <= status < 300 or (is_unsupported and self._lacks_options_method):
             may_have_restarted = self._accepts_pings and self._has_missed_ping(sent_at_ms)
             self._accepts_pings = self._has_ping_succeeded = True
             self._forget_pings(sent_at_ms)
@@ -200,8 +207,8 @@ class RecorderCheck:
         self._stop_waiting()
         self._failed_pings = 0
         self._has_sentinel_missed_ping = False
-        self.needs_refresh = self._probe is None
-        self.has_lost_session |= self._probe is not None
+        self.needs_refresh = self._probe is None and not self._lacks_options_method
+        self.has_lost_session |= not self.needs_refresh
         self._on_change()
 
     def on_request_sent(self, at_ms: int) -> None:

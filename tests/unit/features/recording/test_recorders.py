@@ -177,7 +177,7 @@ def has_reinvite_checks(request, office):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("also_outside_dialogs", [False, True])
-@pytest.mark.parametrize("status", [0, 481, 501])
+@pytest.mark.parametrize("status", [0, 405, 481, 501])
 def test_recorder_that_accepts_no_pings_keeps_the_call(
     office, monkeypatch, has_reinvite_checks, status, also_outside_dialogs
 ):
@@ -185,7 +185,7 @@ def test_recorder_that_accepts_no_pings_keeps_the_call(
     reject_pings(first := office.recorders[0], monkeypatch, status, also_outside_dialogs)
     calls = office.connect()
     office.wait(38), office.assert_recorded(*calls)
-    assert (len(first.invites) > 1) == has_reinvite_checks
+    assert (len(first.invites) > 1) == (has_reinvite_checks and status in (0, 481))
     (summary,) = office.finish(calls[0])
     assert (summary["recorders"], summary["seconds_unrecorded"]) == (["first"], 0)
 
@@ -202,10 +202,34 @@ def test_recorder_that_accepts_no_pings_is_replaced_once_it_fails(
     office.finish(calls[0], has_doubt=has_reinvite_checks and fault is crashes)
 
 
+@pytest.mark.parametrize(("fault", "longest_gap"), LONGEST_GAP_BY_FAULT.items())
+def test_recorder_without_the_options_method_is_replaced_as_soon_as_any_other(office, monkeypatch, fault, longest_gap):
+    first = office.recorders[0]
+    reply = first.sip.reply
+
+    def reply_without_options(status, method, **content):
+        return reply(501 if (status, method) == (200, "OPTIONS") else status, method, **content)
+
+    monkeypatch.setattr(first.sip, "reply", reply_without_options)
+    calls = office.connect()
+    office.wait(6), office.run(0.6), fault(office, first), office.wait(7)
+    office.assert_recorded(*calls, by=1)
+    assert len(first.invites) == 1
+    assert office.finish(calls[0])[0]["seconds_unrecorded"] <= longest_gap
+
+
+def test_501_in_place_of_a_recorder_that_has_accepted_pings_is_a_failure(office):
+    calls, first = office.connect(), office.recorders[0]
+    office.wait(3), first.open_sessions.clear()
+    first.status = 501
+    office.wait(4), office.assert_recorded(*calls, by=1)
+    assert office.finish(calls[0])[0]["recorders"] == ["first", "second"]
+
+
 @one_recorder
-@pytest.mark.parametrize("status", [0, 200])
-def test_recorder_that_may_have_restarted_gets_a_new_session_in_place_of_a_reinvite(office, monkeypatch, status):
-    office.world.worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks({"recorders"})
+@pytest.mark.parametrize(("status", "sets"), [(0, {"recorders"}), (200, {"recorders"}), (501, ())])
+def test_recorder_that_may_have_restarted_gets_a_new_session_in_place_of_a_reinvite(office, monkeypatch, status, sets):
+    office.world.worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(sets)
     reject_pings(recorder := office.recorders[0], monkeypatch, status)
     calls = office.connect()
     office.wait(4), recorder.lose_power(), office.wait(2)
