@@ -57,6 +57,7 @@ from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
 EMPTY_BYTES = b""
+_POSTPONED_RESPONSE_TIMEOUT_S = 1.0  # then the reason for the postponement is checked again
 _FINAL_STATUS_AFTER_PEER_TAKEOVER = 500  # the final status of a dropped fork, which is never sent
 _MAX_DATAGRAM_BYTES = cython.declare(cython.Py_ssize_t, MAX_DATAGRAM_BYTES)
 _MAX_LINES_BEFORE_OWN_HEADERS = cython.declare(cython.Py_ssize_t, MAX_HEADER_LINES - 8)  # Via, Record-Route and so on
@@ -802,6 +803,9 @@ class Fork(ResponseContext):
             return
         may_fail_over = not branch.is_failover_stopped  # no CANCEL or 6xx has arrived meanwhile
         if may_fail_over and branch.state == CALLING:
+            if self.dialog_observer is not None and self.dialog_observer.failover.must_postpone_response_timeout(self):
+                self.start_response_timer(branch, _POSTPONED_RESPONSE_TIMEOUT_S, now)
+                return
             self._add_tcp_fallback(branch)
         has_next_address = branch.state == CALLING and branch.resolved_address_index + 1 < len(
             branch.resolved_addresses

@@ -310,6 +310,10 @@ class FailoverObserver:
         """Return True if another worker or node now handles the call of an unfinished fork."""
         return False
 
+    def must_postpone_response_timeout(self, fork: Any) -> bool:
+        """Return True if a branch's silence proves nothing, because this node may not receive its responses."""
+        return False
+
     def has_peer_node_sent_final_response(self, fork: Any) -> bool:
         """Return True if another cluster node has already forwarded the final response of a fork's call."""
         return False

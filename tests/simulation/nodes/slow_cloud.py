@@ -12,7 +12,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
+from unittest.mock import patch
 
+from loadtests.reliability.ledger.agent import Leg
+from loadtests.reliability.ledger.traffic import Call
 from loadtests.reliability.ledger.violations import Violation
 from tests.simulation.nodes.faults import SYNC_S, Steps
 from tests.simulation.nodes.keepalived import start_keepalived
@@ -24,8 +27,12 @@ from tests.support.cluster.simulated_machine import Machine
 _CLOUD_DELAY_S: Final = 8.0
 
 
+def _to_carrier(kind: str) -> str:
+    return "transfer to carrier" if kind == "transfer to phone" else kind
+
+
 class SlowCloudSimulation(UnpluggedSimulation):
-    """A run with an established call, and with calls to a carrier that begin just before the fault."""
+    """A run with an established call, and with calls and transfers to a carrier that begin just before the fault."""
 
     step_s = 0.25
 
@@ -35,10 +42,26 @@ class SlowCloudSimulation(UnpluggedSimulation):
         self.network.cloud_delay_s = _CLOUD_DELAY_S
 
     def _plan_calls(self) -> None:
-        self.network.traffic._run_mid_call_actions = self.network.traffic._hang_up
+        self.network.traffic._run_mid_call_actions = self._hang_up_unless_transferred
         self._start_call("local", ring_s=0.2)
         for offset_s in self._list_offsets(-2.0, 0):
             self.network.scheduler.call_later(self.fault_after_s + offset_s, self._start_call, "outgoing", 4.0)
+        for offset_s in (*self._list_offsets(-2.0, 0), 0.2):
+            self._plan_transfer(self.fault_after_s + offset_s)
+
+    def _plan_transfer(self, delay_s: float) -> None:
+        """Start a call that is transferred to a carrier after this time."""
+        traffic = self.network.traffic
+        plan_call = traffic.plan_call
+        with patch.object(traffic, "plan_call", lambda kind, *a, **k: plan_call(_to_carrier(kind), *a, **k)):
+            call = traffic.start_call(["transferred"])
+        call.ring_s, call.talk_s = 0.2, 50.0
+        call.transfer_target_call.ring_s = 4.0
+        self.network.scheduler.call_later(delay_s, lambda: traffic._transfer(call, call.caller, *call.answered_legs))
+
+    def _hang_up_unless_transferred(self, call: Call, caller: Leg) -> None:
+        if call.transfer_target_call is None:
+            self.network.traffic._hang_up(call, caller)
 
     def _start_call(self, kind: str, ring_s: float) -> None:
         call = self.network.traffic.start_call([kind])

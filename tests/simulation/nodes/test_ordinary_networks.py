@@ -9,6 +9,8 @@ import pytest
 from tests.support.sizes import sized
 
 WITHOUT_WAIT = "from workers.clusterer.lease.tag_lease import TagLease; TagLease.awaits_traffic = lambda *_: False"
+WITHOUT_POSTPONEMENT = """from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
+CallSetupFailover.must_postpone_response_timeout = lambda *_: False"""
 WITHOUT_RETRANSMISSION = """from proxy.features.dialog_tracking.failover import takeover
 takeover._retransmit_pending_requests = lambda _: None"""
 OUTLAST = "from proxy.cluster.lease.lease import Lease; Lease._may_outlast_outage = lambda *_: {}"
@@ -30,11 +32,12 @@ def test_audio_returns_with_sip_and_no_second_carrier_is_called_in_a_slow_cloud(
     ("module", "arguments", "before", "harm"),
     [
         ("slow_cloud", ["--faults=switchover"], WITHOUT_WAIT, "second carrier"),
+        ("slow_cloud", ["--faults=power"], WITHOUT_POSTPONEMENT, "transfer to carrier: second carrier"),
         ("slow_cloud", ["--faults=power"], WITHOUT_RETRANSMISSION, "silent"),
         ("lease_cases", ["last_node_outlasts_a_pause_of_its_router"], OUTLAST.format(False), "something has changed"),
         ("lease_cases", ["last_node_goes_deaf"], OUTLAST.format(True), "] serve"),
     ],
-    ids=["no wait", "no retransmission", "gives up at once", "never gives up"],
+    ids=["no wait", "no postponement", "no retransmission", "gives up at once", "never gives up"],
 )
 def test_control(module, arguments, before, harm):
     result = simulate(module, arguments, before)

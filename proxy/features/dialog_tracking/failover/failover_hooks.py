@@ -60,6 +60,10 @@ class FailoverHooks(FailoverObserver):
         """Return True if another worker or node has taken over the unanswered INVITE that `fork` forwards."""
         return self.call_setup_takeover is not None and self.call_setup_takeover.must_stop_handling_invite(fork)
 
+    def must_postpone_response_timeout(self, fork: Fork) -> bool:
+        """Return True if the INVITE that `fork` sends must be retransmitted for longer, because of a network outage."""
+        return self.call_setup_takeover is not None and self.call_setup_takeover.must_postpone_response_timeout(fork)
+
     def has_peer_node_sent_final_response(self, fork: Fork) -> bool:
         """Return True if the INVITE that `fork` forwards has already been answered, rejected or
         cancelled through another cluster node.

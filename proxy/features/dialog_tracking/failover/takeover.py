@@ -190,6 +190,19 @@ class CallSetupFailover:
         self.dialog_keys_to_resume.add(dialog.key)
         return True
 
+    def must_postpone_response_timeout(self, fork: Fork) -> bool:
+        """Return True while this node's own INVITE, as to a transfer target, may lack a response because of an outage.
+
+        Unlike a caller's INVITE, it cannot be restored from the dialog record later, so its fork must go on.
+        """
+        dialog = None if fork.is_in_dialog else fork.forwarding.dialog
+        if dialog is None or fork.server_transaction.listener != LISTENER_ID_FOR_OWN_REQUESTS:
+            return False
+        if self.dialog_store.rules.is_anycast_cluster or self.dialog_store.is_split_brain():
+            return False
+        self._poll_peer_state()  # the outage may have ended since the last tick
+        return self._may_responses_be_lost(fork, dialog)
+
     def _may_responses_be_lost(self, fork: Fork, dialog: Dialog) -> bool:
         """Return True if a call's responses may be going to an unreachable peer, or did so until a moment ago."""
         is_ringing = fork.server_transaction.datagram.startswith(b"SIP/2.0 18")
