@@ -100,7 +100,7 @@ class HostFiles:
         count = len(self.messages)
         for unit, name in RESTART_DROP_IN_BY_UNIT.items():
             if is_needed[unit] and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
-                self.install_drop_in(units, unit, name)
+                self.install_drop_in(units, unit, name, find_shipped_file(name).read_text())
         needs_helper = config.resets_lost_connections and not units.is_enabled(RESET_UNIT)
         if needs_helper and units.is_installed(RESET_UNIT) and os.access(units.root / UNIT_DIRECTORY, os.W_OK):
             units.control("enable", "--quiet", RESET_UNIT)
@@ -108,11 +108,11 @@ class HostFiles:
         if len(self.messages) > count and not units.reload():
             self.messages.append("Run `systemctl daemon-reload`, which has failed here.")
 
-    def install_drop_in(self, units: SystemdUnits, unit: str, name: str) -> None:
-        """Install a shipped drop-in, unless the unit has one of that name, which the operator may have edited."""
+    def install_drop_in(self, units: SystemdUnits, unit: str, name: str, text: str) -> None:
+        """Install a drop-in, unless the unit has one of that name, which the operator may have edited."""
         path = units.root / UNIT_DIRECTORY / f"{unit}.d" / name
         if not path.exists():
-            self.write(path, find_shipped_file(name).read_bytes(), 0o644)
+            self.write(path, text.encode(), 0o644)
 
 
 @contextmanager

@@ -18,13 +18,16 @@ from sipherd.cluster_setup.new_keys import replace_example_secret, write_missing
 from workers.control.client import send_command
 from workers.control.reload import reload_server
 from workers.policy.policy_check import check_policy
+from workers.runtime.peer_commands import RUNNING_SETTINGS_METHOD
 from workers.settings.config_warnings import find_config_warnings, find_policy_warnings, without_ignored
 from workers.settings.file import load_config, load_server_config
+from workers.settings.reloadable import list_restart_settings
 from workers.settings.sandbox import Sandbox
 from workers.settings.sections import Config
 from workers.settings.toml_file import parse_config_toml, read_config_text, runtime_dir
 from workers.system import pair_services as services
 from workers.system.durable_files import sync_new_entry
+from workers.system.kernel_addresses import is_assigned_address
 from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
 
 _PARTS_WITHOUT_SYSTEMD: Final = ("keys", "database")
@@ -139,6 +142,7 @@ class HostSetup:
     def _start_services(self) -> None:
         config, units = load_server_config(self._path), self._units
         check_policy(config)  # an error must not stop a running server
+        _require_listener_addresses(config, units)
         needed = [services.RESET_UNIT] * config.resets_lost_connections + [services.SIPHERD_UNIT]
         if services.has_keepalived_config(units):
             if not units.is_installed(services.KEEPALIVED_UNIT):
@@ -151,8 +155,10 @@ class HostSetup:
 
     def _apply_to_single_node(self, config: Config) -> None:
         """Reload or restart the server. In a cluster, that is left to `cluster apply`, which goes node by node."""
-        outcome = reload_server(config.node.runtime_dir)
-        if outcome.refused:
+        running = send_command(config.node.runtime_dir, RUNNING_SETTINGS_METHOD, {}).get("result")
+        # A reload would log an error for each setting that needs a restart.
+        needs_restart = running and list_restart_settings(running, config)
+        if needs_restart or (outcome := reload_server(config.node.runtime_dir)).refused:
             self._restart(services.SIPHERD_UNIT)
         elif outcome.changed != "nothing":
             self._say(f"Reloaded sipherd: {outcome.changed}.")
@@ -164,10 +170,19 @@ class HostSetup:
     def _enable(self, unit: str) -> None:
         is_started = unit == _BACKUP_TIMER or self._units.is_running(unit)  # a timer's state is in no file
         if not (self._units.is_enabled(unit) and is_started):
-            self._units.control("enable", "--now", "--quiet", unit)
+            self._units.control("enable", "--now", "--quiet", self._units.resolve_alias(unit))
             for directory in (self._units.root / UNIT_DIRECTORY).glob("*.wants"):
                 sync_new_entry(directory)  # systemctl does not, and a power failure would disable the unit
             self._say(f"Enabled and started {unit}.")
+
+
+def _require_listener_addresses(config: Config, units: SystemdUnits) -> None:
+    """Raise SipherdError if a single server lacks a listener's address, which would not prevent its start."""
+    if config.cluster.is_clustering_enabled or config.cluster.tags or services.has_keepalived_config(units):
+        return
+    for host in config.listen.hosts:
+        if not is_assigned_address(host):
+            raise SipherdError(f"the server cannot receive at {host}, because this machine lacks it: correct [listen]")
 
 
 def _is_running_in_cluster(config: Config) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from workers.system.pure_python import SOURCE_ROOT_DIRECTORY
+from workers.system.relay_config import RelayConfig
 from workers.system.systemd_units import UNIT_DIRECTORY, SystemdUnits
 
 SIPHERD_UNIT: Final = "sipherd.service"
@@ -18,7 +18,7 @@ RESET_UNIT: Final = "sipherd-reset.service"
 KEEPALIVED_UNIT: Final = "keepalived.service"
 RTPENGINE_UNIT: Final = "rtpengine-daemon.service"
 RESTART_DROP_IN_BY_UNIT: Final = {KEEPALIVED_UNIT: "keepalived-restart.conf", RTPENGINE_UNIT: "rtpengine-restart.conf"}
-RELAY_CONFIG_FILE: Final = "etc/rtpengine/rtpengine.conf"
+PORTS_DROP_IN: Final = "rtp-ports.conf"
 _KEEPALIVED_CONFIG_FILE: Final = "etc/keepalived/keepalived.conf"
 # in a checkout, and in an installation
 _SHIPPED_DIRECTORIES: Final = (
@@ -39,20 +39,17 @@ def list_missing_relay_drop_ins(units: SystemdUnits) -> list[str]:
     """Return the names of the shipped drop-ins whose effect rtpengine's unit lacks."""
     is_restarted = units.read_setting(RTPENGINE_UNIT, "Restart")[-1:] in _POLICIES_THAT_RESTART
     rotates_ports = any("rotate-rtp-ports" in command for command in units.read_setting(RTPENGINE_UNIT, "ExecStart"))
-    # Sessions that are restored from Redis need their former ports.
-    keeps_sessions = _has_line(units.root / RELAY_CONFIG_FILE, r"[ \t]*redis[ \t]*=")
-    names = [] if rotates_ports or keeps_sessions else ["rtp-ports.conf"]
+    relay = RelayConfig.read(units.root)
+    # Sessions that are restored from Redis need their former ports, and the drop-in cannot change those of a section.
+    has_fixed_ports = relay.get("redis") or relay.sections_with_own_ports
+    names = [] if rotates_ports or has_fixed_ports else [PORTS_DROP_IN]
     return names if is_restarted else [*names, RESTART_DROP_IN_BY_UNIT[RTPENGINE_UNIT]]
 
 
 def has_keepalived_config(units: SystemdUnits) -> bool:
     """Return True if keepalived follows sipherd's health, as `sipherd cluster init` configures it."""
-    return _has_line(units.root / _KEEPALIVED_CONFIG_FILE, ".*sipherd-health")
-
-
-def _has_line(path: Path, pattern: str) -> bool:
     with suppress(OSError):
-        return re.search(f"(?m)^{pattern}", path.read_text(errors="replace")) is not None
+        return "sipherd-health" in (units.root / _KEEPALIVED_CONFIG_FILE).read_text(errors="replace")
     return False
 
 

@@ -38,13 +38,20 @@ class SystemdUnits:
         """Return True if a unit has a file."""
         return any(os.path.exists(self.root / directory / unit) for directory in _SEARCH_PATH)
 
+    def resolve_alias(self, unit: str) -> str:
+        """Return the name under which systemd starts and enables a unit, to whose file an alias is a symbolic link."""
+        files = (self.root / directory / unit for directory in _SEARCH_PATH)
+        target = next((file.resolve() for file in files if os.path.exists(file)), Path(unit))
+        return target.name if target.suffix == Path(unit).suffix else unit  # a masked unit is a link to /dev/null
+
     def is_running(self, unit: str) -> bool:
         """Return True if a unit has been started and has not stopped since."""
-        return os.path.lexists(self.root / "run/systemd/units" / f"invocation:{unit}")
+        return os.path.lexists(self.root / "run/systemd/units" / f"invocation:{self.resolve_alias(unit)}")
 
     def is_enabled(self, unit: str) -> bool:
         """Return True if another unit wants this one, so that it starts at boot."""
-        return any(map(os.path.lexists, (each / unit for each in (self.root / UNIT_DIRECTORY).glob("*.wants"))))
+        name = self.resolve_alias(unit)
+        return any(map(os.path.lexists, (each / name for each in (self.root / UNIT_DIRECTORY).glob("*.wants"))))
 
     def read_setting(self, unit: str, name: str) -> list[str]:
         """Return the values that a unit and its drop-ins assign to a setting, since the last empty assignment."""
@@ -72,7 +79,8 @@ class SystemdUnits:
         """Yield the texts of a unit's file and of its drop-ins, in the order in which systemd applies them."""
         directories = [self.root / name for name in _SEARCH_PATH]
         main_files = [each / unit for each in directories if os.path.exists(each / unit)]
-        drop_ins = {file.name: file for each in reversed(directories) for file in (each / f"{unit}.d").glob("*.conf")}
+        folders = [each / f"{name}.d" for each in reversed(directories) for name in (unit, self.resolve_alias(unit))]
+        drop_ins = {file.name: file for each in dict.fromkeys(folders) for file in each.glob("*.conf")}
         for file in (*main_files[:1], *map(drop_ins.__getitem__, sorted(drop_ins))):
             try:
                 yield file.read_text(errors="replace")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import nullcontext
 
 import pytest
 
@@ -14,11 +15,13 @@ from tests.support.workers.systemd_root import SystemdRoot
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
 from workers.settings.service_warnings import find_service_warnings
+from workers.system.relay_config import RelayConfig
 
 RELAY_FILE = "etc/rtpengine/rtpengine.conf"
 DEBIAN_RELAY = (
     "[rtpengine]\n# interface = 1.2.3.4\ninterface = any\nlisten-ng = localhost:2223\n\n[other]\ninterface = x\n"
 )
+SECTIONS_RELAY = "[rtpengine]\ninterfaces-config = interface\n\n[interface-default]\naddress = any\n"
 FILE_PARTS = ("keys", "database", "relay", "rotation", "backup")
 
 
@@ -53,6 +56,10 @@ class Machine(SystemdRoot):
     def read(self, name):
         return (self.root / name).read_text()
 
+    @property
+    def relay(self):
+        return RelayConfig.read(self.root)
+
     def list_service_warnings(self):
         return list(find_service_warnings(load_config(self.path), self))
 
@@ -76,8 +83,11 @@ def test_tutorials_files_become_a_complete_machine_once(machine):
     assert not config.tls.key.stat().st_mode & 0o007
     assert (machine.root / "var/lib/sipherd/sipherd.db").exists()
     assert f'"{config.dialog.cdr_file}" {{' in machine.read("etc/logrotate.d/sipherd")
-    assert machine.read(RELAY_FILE) == DEBIAN_RELAY.replace("]\n", "]\nlog-level = 5\n", 1).replace(
-        "any\nlisten-ng = localhost", "127.0.0.1\nlisten-ng = 127.0.0.1"
+    assert machine.read(RELAY_FILE) == (
+        "# Derived by `sipherd setup` from [listen]: interface = 127.0.0.1\n"
+        + DEBIAN_RELAY.replace("]\n", "]\nlog-level = 5\n", 1).replace(
+            "any\nlisten-ng = localhost", "127.0.0.1\nlisten-ng = 127.0.0.1"
+        )
     )
     assert [each for each in machine.commands if not each.startswith("daemon-reload")] == [
         "restart rtpengine-daemon.service",
@@ -108,7 +118,7 @@ def test_missing_drop_in_is_reported_until_the_relay_is_set_up(prepared, name, r
         ("\n", "\r\n", "", False),
         ("interface = ", "interface=", "127.0.0.1", False),
         ("", "", "127.0.1.3", True),
-        ("listen-ng = 127.0.0.1:2223", "listen-ng = 127.0.0.1:2224", "", True),
+        ("listen-ng = 127.0.0.1:2223", "listen-ng = localhost:2223", "", True),
         ("listen-ng = 127.0.0.1:2223", "listen-ng = 2223", "", False),
     ],
 )
@@ -158,7 +168,7 @@ def test_relays_address_is_derived_kept_or_given(prepared, newline, interface, l
     prepared.edit("127.0.0.1:5060", listener)
     prepared.set_up("relay", rtp_address=option)
     lines = prepared.read(RELAY_FILE).replace(" ", "").splitlines()
-    assert [line for line in lines if "interface" in line] == [f"interface={expected}"]
+    assert [line for line in lines if line.startswith("interface")] == [f"interface={expected}"]
 
 
 @pytest.mark.parametrize(
@@ -183,8 +193,107 @@ def test_relays_interface_sections_and_control_port_are_kept(prepared, control):
     prepared.write(RELAY_FILE, original := f"{options}[interface-default]\naddress = lo\nadvertised = 203.0.113.7\n")
     prepared.set_up("relay")
     assert (prepared.read(RELAY_FILE), load_config(prepared.path).media.rtpengine) == (original, ("127.0.0.1:22222",))
-    with pytest.raises(SipherdError, match="change them there"):
-        prepared.set_up("relay", rtp_address="127.0.0.1")
+    prepared.write(RELAY_FILE, f"{original}[interface-inside]\naddress = 192.0.2.19\n")
+    for option, message in (("127.0.0.1", "change the addresses there"), ("", "192.0.2.19, because")):
+        with pytest.raises(SipherdError, match=message):
+            prepared.set_up("relay", rtp_address=option)
+
+
+@pytest.mark.parametrize(
+    ("present", "named", "expected"),
+    [
+        ("localhost:2223", "127.0.0.1:2224", "127.0.0.1:2224"),
+        ("localhost:2223;127.0.1.1:22222", "127.0.0.1:2223", "127.0.0.1:2223;127.0.1.1:22222"),
+        ("2223", "127.0.1.1:2223", "2223"),
+        ("127.0.0.1:22222", "127.0.0.1:2223", None),
+    ],
+)
+def test_control_port_that_the_operator_has_opened_is_never_closed(prepared, present, named, expected):
+    prepared.write(RELAY_FILE, f"[rtpengine]\nlisten-ng = {present}\n")
+    prepared.edit("[service]", f'[media]\nrtpengine = ["{named}"]\n[service]')
+    with nullcontext() if expected else pytest.raises(SipherdError, match="other programs may use it"):
+        prepared.set_up("relay")
+    assert prepared.relay.get("listen-ng") == (expected or present)
+
+
+@pytest.mark.parametrize("text", [DEBIAN_RELAY, SECTIONS_RELAY], ids=["option", "section"])
+def test_derived_address_follows_each_correction_until_the_operator_sets_one(prepared, text):
+    prepared.write(RELAY_FILE, text)
+    tutorial = prepared.path.read_text()
+
+    def set_up(listener, **options):
+        prepared.path.write_text(tutorial.replace("127.0.0.1:5060", listener))
+        prepared.commands.clear()
+        prepared.set_up("relay", **options)
+        in_section = (prepared.relay.get(name, "interface-default") for name in ("address", "advertised"))
+        interface = prepared.relay.get("interface") or "!".join(filter(None, in_section))
+        return interface, "restart rtpengine-daemon.service" in prepared.commands
+
+    assert set_up("127.0.1.19:5060=198.51.100.99:5060") == ("127.0.1.19!198.51.100.99", True)
+    assert set_up("127.0.1.19:5060=198.51.100.9:5060") == ("127.0.1.19!198.51.100.9", True)
+    assert set_up("127.0.1.19:5060=198.51.100.9:5060") == ("127.0.1.19!198.51.100.9", False)
+    assert set_up("127.0.0.1:5060") == ("127.0.0.1", True)
+    assert set_up("127.0.0.1:5060", rtp_address="127.0.0.1") == ("127.0.0.1", False)
+    assert set_up("127.0.1.19:5060") == ("127.0.0.1", False)
+
+
+@pytest.mark.parametrize("name", ["advertised", "advertised-address"])
+def test_operators_advertised_address_stays_beside_a_derived_one(prepared, name):
+    prepared.write(RELAY_FILE, f"{SECTIONS_RELAY}{name} = 203.0.113.7\n")
+    prepared.edit("127.0.0.1:5060", "127.0.0.1:5060=198.51.100.9:5060")
+    prepared.set_up("relay")
+    assert prepared.read(RELAY_FILE).endswith(f"[interface-default]\naddress = 127.0.0.1\n{name} = 203.0.113.7\n")
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "expected"),
+    [
+        (30000, 40000, "30000-39999 40000-49999 50000-59999"),
+        (10000, 20000, "10000-13331 13332-16663 16664-19995"),
+        (20000, 10000, None),
+        ("x", 10000, None),
+    ],
+)
+def test_ports_rotate_within_the_operators_range(prepared, first, last, expected):
+    prepared.write(RELAY_FILE, f"[rtpengine]\nport-min = {first}\nport-max = {last}\n")
+    with nullcontext() if expected else pytest.raises(SipherdError, match="port-min"):
+        prepared.set_up("relay")
+    settings = prepared.read_setting("rtpengine-daemon.service", "Environment")
+    assert settings == ([f'"RTP_PORT_RANGES={expected}"'] if expected else [])
+
+
+def test_sections_own_ports_are_kept_and_reported_until_they_are_moved(prepared):
+    ports = "port-min = 12000\nport-max = 17999\n"
+    prepared.write(RELAY_FILE, SECTIONS_RELAY + ports)
+    prepared.set_up("relay")
+    assert prepared.read(RELAY_FILE).endswith(ports)
+    assert ["has its own ports" in text for text in prepared.list_service_warnings()] == [True]
+    prepared.write(RELAY_FILE, SECTIONS_RELAY.replace("]\n", f"]\n{ports}", 1))
+    prepared.set_up("relay")
+    assert "=12000-13999 " in prepared.read_setting("rtpengine-daemon.service", "Environment")[0]
+    assert not prepared.list_service_warnings()
+
+
+def test_unit_whose_name_is_an_alias_is_set_up_once(prepared):
+    alias = prepared.root / "lib/systemd/system/rtpengine-daemon.service"
+    alias.symlink_to(alias.rename(alias.with_name(f"ngcp-{alias.name}")).name)
+    prepared.write(f"etc/systemd/system/ngcp-{alias.name}.d/own.conf", "[Service]\nRestart=always\n")
+    assert not any("rtpengine-restart" in line for line in prepared.set_up("relay"))
+    assert "enable ngcp-rtpengine-daemon.service" in prepared.commands
+    assert prepared.set_up("relay") == []
+
+
+def test_address_that_a_running_relay_has_lost_is_reported(prepared):
+    prepared.set_up("relay")
+    prepared.write(RELAY_FILE, "[rtpengine]\ninterface = outside/127.0.0.1;inside/192.0.2.19;other=inside\n")
+    assert ["192.0.2.19, which this machine lacks" in text for text in prepared.list_service_warnings()] == [True]
+
+
+def test_single_server_is_not_started_at_an_address_that_the_machine_lacks(prepared):
+    prepared.edit("127.0.0.1:5061", "192.0.2.19:5061")
+    with pytest.raises(SipherdError, match=r"192.0.2.19, because .*\[listen\]"):
+        prepared.set_up()
+    assert "enable sipherd.service" not in prepared.commands
 
 
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
@@ -223,3 +332,11 @@ def test_pair_gets_the_helper_whose_resets_pass_a_nat(prepared, monkeypatch):
     prepared.set_up("services")
     units = ["sipherd-reset", "sipherd", "sipherd-health", "keepalived"]
     assert (prepared.commands, prepared.list_service_warnings()) == ([f"enable {unit}.service" for unit in units], [])
+
+
+def test_derived_address_stays_when_the_listeners_move_to_a_virtual_ip(prepared, monkeypatch):
+    monkeypatch.setattr(first_node, "SystemdUnits", lambda: prepared)
+    prepared.edit("127.0.0.1", "127.0.1.1")
+    prepared.set_up("relay")
+    first_node.init_cluster(prepared.path, ["127.0.0.1", "198.51.100.77"], "127.0.0.100", prepared.root / "vrrp")
+    assert (prepared.set_up("relay"), prepared.relay.get("interface")) == ([], "127.0.1.1")
