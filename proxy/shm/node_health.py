@@ -16,6 +16,7 @@ CDR_FILE_ERRNO_KEY: Final = b"@cdr-errno"  # why the CDR file cannot be written;
 FULL_TABLES_KEY: Final = b"@full-tables"  # one bit for each shared table that is nearly full
 NO_MEDIA_RELAY_KEY: Final = b"@no-media-relay"  # 1 if no relay of a relay set responds
 RELAY_REJECTS_SESSIONS_KEY: Final = b"@relay-rejects"  # 1 if the local relay responds, but opens no session
+RELAY_UNTRIED_KEY: Final = b"@relay-untried"  # 1 if the local relay has not responded to its last trial session
 NO_ROUTER_KEY: Final = b"@no-router"  # 1 if the interface of a virtual IP has lost a router, or its route through it
 STORED_HASHES_KEY: Final = b"@hashes"  # one bit for each hash function for which subscribers have an HA1
 AWAITS_DATABASE_KEY: Final = b"@awaits-database"  # 1 until the server has reached its databases for the first time

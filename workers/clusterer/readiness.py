@@ -36,11 +36,13 @@ from workers.runtime.health_problems import (
     STATUS_KEY_FOR_POLICY_TABLES,
     UNCOMPARED_ROWS_TEXT,
     list_health_problems,
+    list_unchecked_services,
 )
 from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
 from workers.settings.certificates import stat_tls_files
 from workers.settings.config_warnings import without_ignored
 from workers.settings.sections import Config
+from workers.settings.service_warnings import find_relay_address_faults
 from workers.system import keepalived
 from workers.system.pair_services import find_service_faults
 from workers.system.ssh_client import has_ssh_client
@@ -157,6 +159,7 @@ class FailoverReadiness:
             self._fingerprinted_certificates = certificates
             fingerprints = compute_fingerprints(config, context.policy_bytecode, context.secret)
         addresses = [tag.address for tag in config.cluster.tags.values() if tag.address]
+        virtual_ips = self._list_local_virtual_ips()
         runs_vrrp = bool(addresses) and keepalived.is_vrrp_running()
         faults = list(self._find_local_faults())
         if self._lease_keeper is not None:
@@ -166,9 +169,7 @@ class FailoverReadiness:
             faults.append(NodeFault(ProblemKind.SERVICE, text))
         for address in keepalived.list_unmanaged_addresses(addresses) if runs_vrrp else ():
             faults.append(NodeFault(ProblemKind.SERVICE, f"{keepalived.CONFIG_FILE} lacks the virtual IP {address}"))
-        uses_relay = bool(config.media.rtpengine or config.media.table)
-        for text in find_service_faults(SystemdUnits(), uses_relay, keepalived.TRACK_FILE.exists()):
-            faults.append(NodeFault(ProblemKind.SERVICE, text))
+        faults += self._find_takeover_faults(runs_vrrp, is_standby=bool(addresses) and not virtual_ips)
         if read_health_indicator(context.tables.periodic_task_runs, INVALID_FILES_KEY):
             text = "the server would not start again, because its configuration or policy has an error"
             faults.append(NodeFault(ProblemKind.SERVICE, f"{text}: run `sipherd check` there"))
@@ -177,11 +178,26 @@ class FailoverReadiness:
             python=sys.implementation.cache_tag,
             site=config.node.site,
             fingerprints=fingerprints,
-            virtual_ips=self._list_local_virtual_ips(),
+            virtual_ips=virtual_ips,
             runs_vrrp=runs_vrrp,
             faults=[fault.text for fault in faults],
             fault_kinds=[fault.kind for fault in faults],
         )
+
+    def _find_takeover_faults(self, runs_vrrp: bool, is_standby: bool) -> Iterator[NodeFault]:
+        """Yield the faults of other programs that only a takeover, a crash or a reboot would reveal."""
+        config, units = self._context.config, SystemdUnits()
+        uses_relay = bool(config.media.rtpengine or config.media.table)
+        texts = [
+            *find_service_faults(units, uses_relay, keepalived.TRACK_FILE.exists()),
+            *find_relay_address_faults(config, units),
+        ]
+        for script in keepalived.list_unusable_scripts() if runs_vrrp else ():
+            texts.append(f"keepalived cannot run {script} at a takeover: it is missing or not executable")
+        yield from (NodeFault(ProblemKind.SERVICE, text) for text in texts)
+        if is_standby:  # on the active node, it would prevent the switchover that cures it
+            for text in list_unchecked_services(self._context.tables.periodic_task_runs):
+                yield NodeFault(ProblemKind.UNCHECKED, text)
 
     def _find_local_faults(self) -> Iterator[NodeFault]:
         tables, config = self._context.tables, self._context.config

@@ -18,6 +18,7 @@ from proxy.shm.node_health import (
     NO_MEDIA_RELAY_KEY,
     NO_ROUTER_KEY,
     RELAY_REJECTS_SESSIONS_KEY,
+    RELAY_UNTRIED_KEY,
     publish_health_value,
     read_health_indicator,
 )
@@ -126,6 +127,17 @@ def list_health_problems(
             if bits >> bit & 1
         )
     return tuple(NodeHealthProblem(name, reasons[name]) for name in SEVERITY_BY_HEALTH_PROBLEM if name in reasons)
+
+
+def list_unchecked_services(conditions: NamedSharedIntegers) -> list[str]:
+    """Return what a takeover needs and could not be tried. That is no impairment, so it never causes a failover.
+
+    The workers' pings report a silent relay only if its whole set is down, but the others may fail with the peer.
+    """
+    is_reported = read_health_indicator(conditions, NO_MEDIA_RELAY_KEY)
+    if read_health_indicator(conditions, RELAY_UNTRIED_KEY) and not is_reported:
+        return ["the local rtpengine has not responded, so it is unknown whether it opens sessions"]
+    return []
 
 
 def publish_fill_levels(conditions: NamedSharedIntegers, tables: Mapping[str, SharedHashTable]) -> None:

@@ -18,6 +18,8 @@ _VRRP_PROTOCOL: Final = ":0070 "  # a raw socket's protocol is listed as its por
 _ELIGIBLE_PRIORITIES: Final = ("20", "10", "0", "-50", "-255")  # the last: healthy, but without a lease
 _COMMENT: Final = re.compile(r"[#!].*")
 _INDIRECTION: Final = re.compile(r"\binclude|[$~]")  # other files, parameters and sequences
+_MASTER_SCRIPT: Final = re.compile(r"""(?m)^\s*notify(?:_master\w*)?[ \t]+"?(/[^\s"$~]+)(?=[\s"])""")
+_HIDDEN_DIRECTORIES: Final = ("/home/", "/root/", "/run/user/", "/tmp/", "/var/tmp/")  # by the sandbox of the unit
 _ADDRESS_LIKE: Final = re.compile(r"[0-9A-Fa-f:.]+")
 
 
@@ -51,6 +53,22 @@ def list_unmanaged_addresses(addresses: Iterable[str], config_file: Path = CONFI
         with suppress(ValueError):
             configured.add(ip_address(word))
     return [each for each in addresses if ip_address(each) not in configured]
+
+
+def list_unusable_scripts(config_file: Path = CONFIG_FILE) -> list[str]:
+    """Return the scripts for the transition to master that are missing or not executable.
+
+    Only a takeover runs them, as to claim a cloud's floating IP. A script that this process cannot see is left out.
+    """
+    scripts = dict.fromkeys(_MASTER_SCRIPT.findall(_read_own_config(config_file)))
+    return [script for script in scripts if not script.startswith(_HIDDEN_DIRECTORIES) and _is_unusable(Path(script))]
+
+
+def _is_unusable(script: Path) -> bool:
+    try:
+        return not script.stat().st_mode & 0o111
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
 
 
 def uses_virtual_mac(config_file: Path = CONFIG_FILE) -> bool:

@@ -14,7 +14,7 @@ from typing import Final
 from proxy.features.media.bencode import BencodeValue, bencode_dumps
 from proxy.features.media.relays import NgResponse, parse_ng_response
 from proxy.shm.named_integers import NamedSharedIntegers
-from proxy.shm.node_health import RELAY_REJECTS_SESSIONS_KEY, publish_health_value
+from proxy.shm.node_health import RELAY_REJECTS_SESSIONS_KEY, RELAY_UNTRIED_KEY, publish_health_value
 
 _INTERVAL_S: Final = 60.0  # rtpengine logs each session
 _RETRY_INTERVAL_S: Final = 5.0
@@ -26,7 +26,7 @@ _OFFER: Final = (
 
 
 def can_open_session(control_address: str) -> bool | None:
-    """Return whether a relay accepts an offer; None if it does not respond, which the workers' pings judge."""
+    """Return whether a relay accepts an offer; None if it does not respond."""
     host, _, port = control_address.rpartition(":")
     session: dict[str, BencodeValue] = {"call-id": f"sipherd-trial-{secrets.token_hex(8)}", "from-tag": "trial"}
     try:
@@ -53,15 +53,17 @@ class RelayTrial:
     def __init__(self, conditions: NamedSharedIntegers, trial: Callable[[str], bool | None] = can_open_session) -> None:
         self._conditions, self._trial = conditions, trial
         self._started_at = -_INTERVAL_S
-        self._result: bool | None = None
+        self._result: bool | None = True
         self.thread: threading.Thread | None = None
 
     def tick(self, now: float, find_relay: Callable[[], str]) -> None:
         """Publish the last result, and start a trial if one is due. `find_relay` returns "" if there is none to try."""
         if self.thread is not None and self.thread.is_alive():
             return
-        if self._result is not None:
-            publish_health_value(self._conditions, RELAY_REJECTS_SESSIONS_KEY, not self._result)
+        if self._started_at > -_INTERVAL_S:  # after a restart of this process, the former result holds until then
+            publish_health_value(self._conditions, RELAY_UNTRIED_KEY, self._result is None)
+            if self._result is not None:
+                publish_health_value(self._conditions, RELAY_REJECTS_SESSIONS_KEY, not self._result)
         if now >= self._started_at + (_INTERVAL_S if self._result else _RETRY_INTERVAL_S):
             self._started_at, self._result = now, True
             if relay := find_relay():

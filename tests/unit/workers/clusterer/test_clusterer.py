@@ -39,6 +39,7 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.history_codec import concatenate_events
+from proxy.shm.node_health import NO_MEDIA_RELAY_KEY, RELAY_UNTRIED_KEY, publish_health_value
 from proxy.shm.profile_table import DialogProfileTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, GATEWAY_STATES_TABLE_ID, LOCATION_TABLE_ID, SCRIPT_TABLES_TABLE_ID
@@ -900,3 +901,16 @@ def test_node_report_of_an_unsupported_release_rejects_the_peer(clusterer, versi
     clusterer.topology.cluster_created_callbacks[-1](cluster)
     cluster.on_frame(encode_frame(ClusterFrame(FrameKind.NODE_REPORT, 1, 2, 7, 5, 1, body)), 0, WALL)
     assert cluster.link_by_peer[2].unsupported_version == (version if is_rejected else "")
+
+
+def test_silent_relay_is_reported_as_unchecked_only_by_a_standby_that_has_not_reported_it_as_down(clusterer, context):
+    readiness, conditions = FailoverReadiness(clusterer.topology, Mock(), Mock()), context.tables.periodic_task_runs
+
+    def list_kinds(is_standby):
+        return [fault.kind for fault in readiness._find_takeover_faults(False, is_standby)]
+
+    assert list_kinds(True) == []
+    publish_health_value(conditions, RELAY_UNTRIED_KEY, 1)
+    assert (list_kinds(True), list_kinds(False)) == (["unchecked"], [])
+    publish_health_value(conditions, NO_MEDIA_RELAY_KEY, 1)
+    assert list_kinds(True) == []

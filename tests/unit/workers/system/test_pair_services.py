@@ -9,7 +9,7 @@ from tests.support.workers.systemd_root import SystemdRoot
 from workers.settings.certain_mistakes import find_certain_mistakes
 from workers.settings.file import load_config
 from workers.system import keepalived
-from workers.system.keepalived import is_marked_as_failed, list_unmanaged_addresses
+from workers.system.keepalived import is_marked_as_failed, list_unmanaged_addresses, list_unusable_scripts
 from workers.system.pair_services import find_service_faults, find_shipped_file
 
 SETTINGS = '[listen]\nudp = ["127.0.0.1:5070"]\n[dialog]\nenabled = true\n[media]\nrtpengine = ["127.0.0.1:2223"]\n'
@@ -108,3 +108,21 @@ def test_virtual_mac_for_the_sip_address_is_rejected(tmp_path, monkeypatch, old,
     (tmp_path / "sipherd.toml").write_text(f'[node]\nsecret = "{"s" * 32}"\n{SETTINGS}{cluster}')
     mistakes = [text for _, text in find_certain_mistakes(load_config(tmp_path / "sipherd.toml"))]
     assert ["use_vmac" in text for text in mistakes] == [True] * is_rejected
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("notify_master /bin/sh", []),
+        ("notify_master /usr/local/sbin/no-such-script", ["/usr/local/sbin/no-such-script"]),
+        ('notify_master_rx_lower_pri "/etc/passwd an argument" root', ["/etc/passwd"]),
+        ("# notify_master /no-such-script", []),
+        ("notify_backup /no-such-script", []),
+        ("notify_master /root/hidden-by-the-sandbox", []),
+        ("notify_master /opt/${NAME}", []),
+    ],
+)
+def test_script_that_keepalived_could_not_run_at_a_takeover_is_reported(tmp_path, line, expected):
+    file = tmp_path / "keepalived.conf"
+    file.write_text(find_shipped_file("keepalived.conf").read_text().replace("nopreempt", line))
+    assert list_unusable_scripts(file) == expected

@@ -1,4 +1,4 @@
-"""A relay that opens no session is reported, but a silent one is not, and neither causes a failover."""
+"""A relay that opens no session is reported as impaired, a silent one as unchecked, and neither causes a failover."""
 
 import shutil
 import subprocess
@@ -7,14 +7,19 @@ import pytest
 
 from loadtests.machine.ports import find_free_port
 from tests.support.servers.process_harness import wait_for
-from workers.runtime.health_problems import HealthProblemSeverity, list_health_problems, worst_severity
+from workers.runtime.health_problems import (
+    HealthProblemSeverity,
+    list_health_problems,
+    list_unchecked_services,
+    worst_severity,
+)
 from workers.timekeeper.relay_trial import RelayTrial, can_open_session
 
 
 @pytest.mark.parametrize(
-    ("results", "expected"), [([True, True], ".."), ([None, True], ".."), ([True, False, None, True], ".XX.")]
+    ("results", "expected"), [([True, True], ".."), ([None, True], "?."), ([True, False, None, True], ".XX?.")]
 )
-def test_only_a_rejected_session_is_reported(context, results, expected):
+def test_only_a_rejected_session_is_an_impairment(context, results, expected):
     conditions, remaining, reported = context.tables.periodic_task_runs, iter(results), ""
     trial = RelayTrial(conditions, lambda _: next(remaining))
     for minute in range(len(results)):
@@ -23,7 +28,7 @@ def test_only_a_rejected_session_is_reported(context, results, expected):
         trial.tick(60 * minute + 1, lambda: "127.0.0.1:2223")
         problems = list_health_problems({}, conditions)
         assert worst_severity(problems) is HealthProblemSeverity.NONE
-        reported += "X" if problems else "."
+        reported += "X" * len(problems) + "?" * len(list_unchecked_services(conditions)) or "."
     assert reported == expected
 
 
