@@ -11,6 +11,9 @@ import base64
 import hashlib
 import hmac
 import time
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from proxy.errors import ShmError
@@ -56,7 +59,7 @@ class WebhookSender:
         self.accepted_probe_events: list[UndeliveredEvent] = []
         self.backoff_s = 0.0
         self.retry_at = 0.0
-        self._retry_after_s = 0  # of the last response
+        self._retry_after_s = 0.0  # of the last response
 
     async def deliver_events_forever(self) -> None:
         """Deliver events as they arrive; never returns."""
@@ -169,12 +172,21 @@ class WebhookSender:
         self._retry_after_s = 0
         try:
             async with session.post(settings.url, data=body, headers=headers, allow_redirects=False) as response:
-                if (seconds := response.headers.get("Retry-After", "")).isdecimal():
-                    self._retry_after_s = min(int(seconds), _MAX_RETRY_AFTER_S)
+                delay_s = _parse_retry_after(response.headers.get("Retry-After", ""), time.time())
+                # Stopping for good at a 410, as Standard Webhooks advises, would let one wrong response lose events.
+                self._retry_after_s = min(inf if response.status == HTTPStatus.GONE else delay_s, _MAX_RETRY_AFTER_S)
                 return response.status
         except (ClientError, OSError, ValueError) as error:
             self.process_context.log.debug("webhook unreachable", error=type(error).__name__)
             return 0
+
+
+def _parse_retry_after(value: str, now: float) -> float:
+    """Return the seconds of a Retry-After header, which may be a date (RFC 9110 §10.2.3); 0 if it is invalid."""
+    try:
+        return float(value) if value.isdecimal() else parsedate_to_datetime(value).timestamp() - now
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _build_webhook_body(batch: list[UndeliveredEvent]) -> bytes:

@@ -166,10 +166,21 @@ def test_no_event_is_dropped_while_server_rejects_everything(context, outbox, re
     assert counter_value(context, WEBHOOK_EVENTS_DROPPED) == 0
 
 
-@pytest.mark.parametrize(("value", "delay_s"), [("120", 120), ("99999", 600), ("0", 1), ("soon", 1)])
-def test_retry_after_prolongs_the_backoff(outbox, receiver, send, value, delay_s):
+@pytest.mark.parametrize(
+    ("status", "value", "delay_s"),
+    [
+        (429, "120", 120),
+        (429, "99999", 600),
+        (429, "0", 1),
+        (429, "soon", 1),
+        (503, "Fri, 31 Dec 2999 23:59:59 GMT", 600),
+        (503, "Fri, 31 Dec 1999 23:59:59 GMT", 1),
+        (410, "", 600),
+    ],
+)
+def test_response_prolongs_the_backoff(outbox, receiver, send, status, value, delay_s):
     add(outbox, range(1, 3))
-    receiver.status_for, receiver.headers = lambda _: 429, {"Retry-After": value}
+    receiver.status_for, receiver.headers = lambda _: status, {"Retry-After": value}
     started_at = time.monotonic()
     assert started_at + delay_s <= send(1).retry_at <= time.monotonic() + delay_s
 
