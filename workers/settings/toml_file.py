@@ -40,9 +40,15 @@ def read_config_text(path: Path) -> str:
 def parse_config_toml(path: Path, text: str) -> dict[str, Any]:
     """Parse a configuration's TOML text. Raise ConfigError with the line of a syntax error."""
     try:
-        return tomllib.loads(text)
+        settings = tomllib.loads(text)
+        repr(settings)  # fails for a value that no error message could quote, such as a huge hexadecimal number
     except tomllib.TOMLDecodeError as error:
         raise ConfigError([_format_syntax_error(path, str(error), text)]) from None
+    except RecursionError:
+        raise ConfigError([f"{path}: a value is nested too deeply."]) from None
+    except ValueError:  # Python limits the digits of an integer
+        raise ConfigError([f"{path}: a number has too many digits."]) from None
+    return settings
 
 
 def iter_strings(value: object) -> Iterator[str]:
@@ -63,7 +69,7 @@ def runtime_dir(path: Path) -> Path:
     text = read_config_text(path)
     try:
         node = tomllib.loads(text).get("node", {})
-    except tomllib.TOMLDecodeError:
+    except (ValueError, RecursionError):
         node = _salvage_runtime_dir_setting(text)
     value = node.get("runtime_dir", DEFAULT_RUNTIME_DIR) if isinstance(node, dict) else DEFAULT_RUNTIME_DIR
     if not isinstance(value, str):
@@ -76,7 +82,7 @@ def runtime_dir(path: Path) -> Path:
 def _salvage_runtime_dir_setting(text: str) -> object:
     """Extract `[node] runtime_dir` from a file that is not valid TOML as a whole."""
     if line_number := find_key_lines(text).get(("node", "runtime_dir")):
-        with suppress(tomllib.TOMLDecodeError):
+        with suppress(ValueError, RecursionError):
             parsed = tomllib.loads(text.split("\n")[line_number - 1])
             return parsed.get("node", parsed)
     return {}

@@ -348,6 +348,19 @@ def test_encoding_and_line_endings_do_not_matter(tmp_path, encoding, end):
     assert runtime_dir(file) == load_config(file).node.runtime_dir == tmp_path / "a" / "Zürich"
 
 
+@pytest.mark.parametrize(
+    "value",
+    [*("[" * depth + "]" * depth for depth in (300, 5_000)), "{a=" * 5_000, "9" * 5_000, "0x" + "f" * 5_000],
+    ids=len,
+)
+def test_oversized_value_gives_readable_error(tmp_path, value):
+    file = tmp_path / "s.toml"
+    file.write_text(f'[node]\nruntime_dir = "a"\n[workers]\nudp = {value}\n')
+    with pytest.raises(ConfigError):
+        load_config(file)
+    assert runtime_dir(file) == tmp_path / "a"
+
+
 def test_latin_1_file_gives_readable_error(tmp_path):
     file = tmp_path / "s.toml"
     file.write_bytes("[node]\n# Zürich\n".encode("latin-1"))
