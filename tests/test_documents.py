@@ -72,6 +72,16 @@ def test_pages_named_in_messages_and_shipped_files_exist():
         assert not anchor or anchor in anchors(ROOT / page), f"{page}#{anchor}"
 
 
+def test_rtpengine_is_installed_without_its_recommended_packages():
+    """They depend on rpcbind, which then listens on all addresses."""
+    files = [ROOT / "README.md", *DOCS.glob("*.md"), *ROOT.glob("sipherd/cluster_setup/*.py")]
+    commands = [
+        each for path in files for each in re.findall(r"apt(?:-get)? install[^`\n]*rtpengine", path.read_text())
+    ]
+    assert commands
+    assert [each for each in commands if "--no-install-recommends" not in each] == []
+
+
 def blocks() -> list[tuple[str, str]]:
     """Return (page, text) for each non-Python code block in the documentation."""
     found = []

@@ -42,7 +42,7 @@ def write_relay_files(files: HostFiles, config: Config, units: SystemdUnits, rtp
     """
     path = units.root / RELAY_CONFIG_FILE
     if not (units.is_installed(RTPENGINE_UNIT) and path.exists()):
-        raise SipherdError("rtpengine is not installed: run `apt-get install rtpengine-daemon`")
+        raise SipherdError("rtpengine is not installed: run `apt-get install --no-install-recommends rtpengine-daemon`")
     if not needs_local_relay(config, units):
         example = relay_addresses.DEFAULT_CONTROL_ADDRESS
         raise SipherdError(f'[media] rtpengine names no relay on this machine, such as "{example}"')
