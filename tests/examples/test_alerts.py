@@ -94,3 +94,17 @@ def test_alerts_fire_for_their_faults_only(tmp_path):
     )
     result = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
+def test_new_metrics_follow_the_naming_conventions():
+    """Three released names lack base units. They stay, because an alert on a renamed metric would never fire again."""
+    page = (PROJECT_ROOT / "docs/reference/metrics.md").read_text()
+    kinds = dict(re.findall(r"`(sipherd_\w+)` \| (counter|gauge) \|", page))
+    text = "".join(f"# HELP {name} Text.\n# TYPE {name} {kind}\n{name} 0\n" for name, kind in kinds.items())
+    result = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, text=True, check=False)
+    assert {line.split()[0] for line in (result.stdout + result.stderr).splitlines()} == {
+        "sipherd_certificate_days_left",
+        "sipherd_media_outage_ms_total",
+        "sipherd_ms_unrecorded_total",
+    }
