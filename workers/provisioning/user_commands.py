@@ -75,13 +75,11 @@ class UserAccount(AccountCommands):
             }
             for each in phones.get("result", {}).get("Contacts", ())
         ]
-        responses = [
-            self._send(self._config, "dlg_find", {"about": each}) for each in (self.id, *report["numbers"][:20])
-        ]
-        calls = {x["callid"]: x for each in responses for x in (each or {}).get("result", {}).get("Dialogs", ())}
+        # A call belongs to the account, whichever of its numbers was dialled.
+        response = self._send(self._config, "dlg_find", {"about": self.id}) or {}
         report["calls"] = [
             {"from": call["from_uri"], "to": call["to_uri"], "since": call.get("datestart") or "ringing"}
-            for call in calls.values()
+            for call in {each["callid"]: each for each in response.get("result", {}).get("Dialogs", ())}.values()
         ]
         return report
 
