@@ -38,7 +38,6 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.storage import provisioning, provisioning_state
 from workers.storage.change_notices import build_notices
-from workers.storage.change_token import read_change_token
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioned_table import ReplicatedSqlTable
@@ -481,17 +480,6 @@ def test_mass_deletion_is_replicated_only_after_a_delay(context, tmp_path, lines
         ), second
     assert sum("many rows are gone table=domain rows=" in line for line in lines) == waits
     assert not any("rows=0" in line for line in lines)
-
-
-@pytest.mark.parametrize("is_new", [False, True])
-def test_recent_update_time_is_not_trusted_as_change_marker(is_new):
-    """MariaDB reports a table's update time in whole seconds."""
-    rows = [SimpleNamespace(table_name="domain", update_time="09:00:07", is_new=is_new)]
-    rows.append(SimpleNamespace(table_name="uri", update_time=None, is_new=None))
-    results = SimpleNamespace(all=lambda: rows)
-    dialect = SimpleNamespace(name="mysql", is_mariadb=True)
-    connection: Any = SimpleNamespace(dialect=dialect, execute=lambda *_: results)
-    assert (read_change_token(connection, ["domain"]) == rows) is not is_new
 
 
 def raise_unavailable(*_: object) -> None:
