@@ -64,6 +64,16 @@ class _RawSqliteDateTime(UserDefinedType[Any]):
         return "DATETIME"
 
 
+class _UncastText(UserDefinedType[Any]):
+    """A PostgreSQL TEXT column whose parameters have no cast, so that an operator may change its type to jsonb."""
+
+    cache_ok = True
+
+    def get_col_spec(self, **_: Any) -> str:
+        return "TEXT"
+
+
+_JSON_TEXT_TYPE: Final = Text().with_variant(_UncastText(), POSTGRESQL)
 DATETIME_TYPE: Final = DateTime().with_variant(_RawSqliteDateTime(), "sqlite")
 _FLOAT_2_DECIMALS: Final = Float().with_variant(mysql.FLOAT(10, 2), *_MYSQL)
 
@@ -173,7 +183,7 @@ subscriber_table = _table(
     # NULL by default, so that a row has the same replication checksum with and without these columns
     Column("suspended", SmallInteger, nullable=True, info={"optional": True}),
     Column("pbx", SmallInteger, nullable=True, info={"optional": True}),
-    Column("settings", Text, nullable=True, info={"optional": True}),  # a JSON object
+    Column("settings", _JSON_TEXT_TYPE, nullable=True, info={"optional": True}),  # a JSON object
     # lists, separated by spaces; not in `address`, because older versions would trust them there
     Column("addresses", Text, nullable=True, info={"optional": True}),
     Column("contacts", Text, nullable=True, info={"optional": True}),
@@ -191,7 +201,7 @@ tenants_table = _table(
     _nullable_text_column("name", 64),
     _nullable_text_column("number", 64),
     Column("suspended", SmallInteger, nullable=True),
-    Column("settings", Text, nullable=True),  # a JSON object
+    Column("settings", _JSON_TEXT_TYPE, nullable=True),  # a JSON object
     UniqueConstraint("domain", name="tenant_idx"),
     Index("tenant_number_idx", "number"),
 )

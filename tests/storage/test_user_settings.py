@@ -12,6 +12,7 @@ from loadtests.machine.ports import find_free_port
 from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.servers import wait_for
 from proxy.errors import SipherdError
+from proxy.storage import schema
 from sipherd.cli.command_line import run_command
 from tests.storage.conftest import by_default_on, only_on
 from tests.support.servers.user_settings import PASSWORD, POLICY, ask
@@ -220,3 +221,16 @@ def test_restore_brings_the_settings_back(site, tmp_path):
     site.run("restore", str(tmp_path / "backup.tar"))
     site.node.start()
     assert ask(site.node, "alice") == ALICE + ' {"pin":"1"}'
+
+
+@only_on("postgresql")
+def test_settings_may_have_the_type_jsonb(site, engine, rows):
+    for table in ("subscriber", schema.tenants_table.name):
+        execute(engine, f"ALTER TABLE {table} ALTER settings TYPE jsonb USING settings::jsonb")
+    site.run("db", "check")
+    site.run("user", "set", ALICE, "channels=3")
+    site.load("username,password,settings.channels\nbob@example.com,secret,4\n")
+    site.run("tenant", "add", "example.com")
+    site.run("tenant", "set", "example.com", "channels=2")
+    assert (site.settings(), site.settings("bob@example.com")) == ({"channels": 3}, {"channels": 4})
+    assert rows(f"SELECT settings FROM {schema.tenants_table.name}") == [{"settings": {"channels": 2}}]
