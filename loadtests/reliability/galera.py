@@ -5,8 +5,8 @@
 Both servers register the same phones at the same time, so that their transactions conflict. Then
 the database nodes are killed in turn, and finally all but one. Every REGISTER that got a 200 must
 be in the table, in write-through and in sql-only mode, and a binding confirmed by one server must
-be visible to the other. With all database servers listed, an import must store each row once, also
-while the first server is down.
+be visible to the other. With all database servers listed, an import and the REST API must store each
+row once, also while the first server is down.
 
 Requires the Debian packages mariadb-server, galera-4, haproxy and rsync.
 """
@@ -32,6 +32,7 @@ from pathlib import Path
 
 from loadtests.databases.mariadb import MariaDb
 from loadtests.machine.ports import find_free_port
+from loadtests.nodes.api_client import ApiClient, build_control_section_toml
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.storage_node import StorageNode
 from loadtests.phones.phone import Phone
@@ -44,7 +45,6 @@ from workers.storage.setup import create_tables
 
 _GALERA_LIBRARY_PATHS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
 _HAPROXY_START_TIMEOUT_S, _SYNC_TIMEOUT_S = 10.0, 60.0
-_WSREP_SYNC_WAIT_SQL = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
 # Faster failure detection than Galera's default of about five seconds.
 _FAST_FAILURE_DETECTION_OPTIONS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
@@ -66,7 +66,7 @@ listen database
 """
 
 
-def _galera_library_path() -> str:
+def find_galera_library() -> str:
     """Return the path of the library from Debian's galera-4, or "" if it is not installed."""
     return next((path for path in _GALERA_LIBRARY_PATHS if Path(path).exists()), "")
 
@@ -91,7 +91,7 @@ class GaleraNode(MariaDb):
         host = self.replication_address.partition(":")[0]
         self.command_line_options = (
             "--wsrep-on=ON",
-            f"--wsrep-provider={_galera_library_path()}",
+            f"--wsrep-provider={find_galera_library()}",
             "--wsrep-cluster-name=loadtest",
             f"--wsrep-cluster-address=gcomm://{','.join(peers)}",
             f"--wsrep-node-address={host}",
@@ -169,12 +169,10 @@ class GaleraCluster:
         node.start()
 
     def url(self, database: str) -> str:
-        """Return the URL of a database, reached through HAProxy. Queries on its connections first
-        wait until commits made on other Galera nodes are visible (`wsrep_sync_wait`).
-        """
+        """Return the URL of a database, reached through HAProxy."""
         node = self.nodes[0]
         direct_url = node.url(database)
-        return direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/") + "?init_command=" + _WSREP_SYNC_WAIT_SQL
+        return direct_url.replace(f":{node.port}/", f":{self.haproxy_port}/")
 
     def count_conflicts(self) -> int:
         """Return the number of certification failures and aborted transactions on all nodes."""
@@ -200,7 +198,7 @@ class GaleraCluster:
 
 def _are_galera_tools_installed() -> bool:
     """Return True if Galera, HAProxy and rsync are installed."""
-    return bool(_galera_library_path() and shutil.which("haproxy") and shutil.which("rsync"))
+    return bool(find_galera_library() and shutil.which("haproxy") and shutil.which("rsync"))
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -211,9 +209,10 @@ STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
 REGISTER_RESPONSE_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_TIMEOUT_S = 60.0
 _IMPORTED_ROWS = 5_000
+_API_ROUTES = 1_000
 _IMPORT_HEADER = "prefix,gateways,price,username,password\n"
 _COUNT_QUERY_BY_IMPORT = {
-    "import-routes": "SELECT count(*) FROM dr_rules",
+    "import-routes": "SELECT count(*) FROM dr_rules WHERE groupid = '0'",
     "import": "SELECT count(*) FROM subscriber WHERE username LIKE '{}%'",
     "import-rates --complete north": "SELECT sum(prefixes) FROM sipherd_rate_decks WHERE part = 0",
 }
@@ -407,8 +406,30 @@ def _check_imports(directory: Path, cluster: GaleraCluster) -> list[str]:
             print(f"db {words}, {state}: exit status {result.returncode}, {count} of {_IMPORTED_ROWS} rows", flush=True)
             if result.returncode or count != str(_IMPORTED_ROWS):
                 failures.append(f"db {words}, {state}: {count} rows; {result.stderr}")
+        failures += [
+            f"REST API, {state}: {each}" for each in _check_api(directory / f"api{prefix}", urls, last, prefix)
+        ]
     cluster.restart_node(0)
     return failures
+
+
+def _check_api(directory: Path, urls: str, server: GaleraNode, prefix: int) -> list[str]:
+    """Add routes through the REST API of a node with these URLs, and return the failures that `server` shows."""
+    directory.mkdir()
+    api = ApiClient(find_free_port())
+    gateways = '[gateways.routed]\ntable = "dr_gateways"\n'
+    node = StorageNode(directory, f"urls = {urls}", gateways + build_control_section_toml(api.port))
+    routes = [{"id": f"7/{prefix}{each}", "rules": [{"gateways": [{"name": "north"}]}]} for each in range(_API_ROUTES)]
+    try:
+        node.start()
+        wait_for(api.is_up)
+        status = api.request("PATCH", "routes", {"put": routes}).status
+    finally:
+        node.cleanup()
+    query = f"SET wsrep_sync_wait = 1; SELECT COUNT(*) FROM dr_rules WHERE groupid = '7' AND prefix LIKE '{prefix}%'"
+    count = int(server.execute_sql(query, "sipherd"))
+    print(f"REST API: status {status}, {count} of {_API_ROUTES} rows", flush=True)
+    return [] if (status, count) == (200, _API_ROUTES) else [f"status {status}, {count} rows"]
 
 
 def main() -> int:

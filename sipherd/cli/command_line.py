@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -474,7 +474,7 @@ def db_create(config: Path) -> None:
 
     for warning in sandboxed_database_warnings(load_database_config(config), Sandbox(SystemdUnits())):
         print(f"sipherd: warning: {warning}.", file=sys.stderr)
-    _run_on_each_database(config, setup.create_tables)
+    _change_each_schema(config, setup.create_tables)
 
 
 @register_subcommand("db upgrade", CONFIG_ARGUMENT)
@@ -482,7 +482,7 @@ def db_upgrade(config: Path) -> None:
     """Add missing tables and columns, and update the table versions."""
     from workers.storage import setup
 
-    _run_on_each_database(config, setup.upgrade_tables)
+    _change_each_schema(config, setup.upgrade_tables)
 
 
 @register_subcommand("db check", CONFIG_ARGUMENT)
@@ -637,11 +637,12 @@ def _list_provisioned_rows(config: Config) -> list[str]:
     return setup.list_record_checksums(url, config.cluster.provisioned or DEFAULT_REPLICATED_TABLES)
 
 
-def _writable_urls(config: Config) -> Iterator[str]:
-    """Yield the URLs of the SQL databases, without standbys and other read-only servers."""
-    from workers.storage.setup import filter_writable_database_urls
+def _change_each_schema(config: Path, change: Callable[[str], list[str]]) -> None:
+    """Call `change` with the URL of each database, except those that are down and will get it by replication."""
+    from workers.storage.setup import list_absent_replicas
 
-    return filter_writable_database_urls(config.storage.sql_urls)
+    absent = list_absent_replicas(load_database_config(config).storage)
+    _run_on_each_database(config, lambda url: ["skipped, because the server is down"] if url in absent else change(url))
 
 
 def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
@@ -674,6 +675,7 @@ def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config
     No call is inserted twice, and the server may be running. Exit status 1 if a part of a file is unreadable.
     """
     from sipherd.cli.cdr_replay import replay_files
+    from workers.storage.setup import list_writable_database_urls
 
     if not files and not forget_gaps:
         print("sipherd: name the CDR files to replay.", file=sys.stderr)
@@ -681,7 +683,8 @@ def cdr_replay(files: list[str], encoding: str | None, forget_gaps: bool, config
     settings = load_database_config(config)
     if not settings.storage.sql_urls:
         raise SipherdError("The CDR tables need an SQL database in [storage] urls.")
-    urls = {f"database {settings.storage.urls.index(url)}": url for url in _writable_urls(settings)}
+    storage = settings.storage
+    urls = {f"database {storage.urls.index(url)}": url for url in list_writable_database_urls(storage)}
     return replay_files(files, encoding, urls, forget_gaps)
 
 

@@ -12,6 +12,7 @@ import pytest
 from sqlalchemy import text
 
 from loadtests.databases.postgresql import PostgreSql
+from loadtests.machine.ports import find_free_port
 from loadtests.nodes.servers import wait_for
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
@@ -19,8 +20,9 @@ from sipherd.testing.fake_worker import RecordingLog
 from tests.storage.conftest import only_on
 from workers.runtime.logs import Log
 from workers.settings.database_url import parse_database_url
+from workers.settings.storage import StorageSettings
 from workers.storage.database import Database
-from workers.storage.setup import filter_writable_database_urls, upgrade_tables
+from workers.storage.setup import find_readable_database_url, list_writable_database_urls, upgrade_tables
 
 pytestmark = pytest.mark.compiled
 
@@ -71,6 +73,7 @@ def write_note(phone: Phone, note: str) -> str:
 def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_path):
     first, second = pair
     urls = [first.database_url("sip"), second.database_url("sip")]
+    storage = StorageSettings.model_construct(urls=tuple(urls))
     both_hosts = parse_database_url(f"{urls[0][:-4]},127.0.0.1:{second.port}/sip", tmp_path)
     database = Database(both_hosts, cast(Log, RecordingLog()))
     node = start_node(make_node, *urls)
@@ -89,13 +92,17 @@ def test_writes_follow_a_postgresql_switchover(pair, make_node, make_phone, tmp_
     assert second.execute_sql("SELECT count(*) FROM notes", "sip") == "9\n"
     assert node.log.count("rows loaded") == 2, "once from each primary"
     assert database.fetch_rows(text("SELECT inet_server_port()")) == [(second.port,)]
-    assert list(filter_writable_database_urls(urls)) == urls[1:]
+    assert list_writable_database_urls(storage) == urls[1:]
+    assert find_readable_database_url(urls) == urls[1], "a standby may lag behind"
     assert upgrade_tables(urls[0]) == ["skipped, because the server is read-only"]
 
     second.stop()
     assert database.fetch_rows(text("SELECT inet_server_port()")) == [(first.port,)]
     database.close()
+    with pytest.raises(SipherdError, match=f":{second.port}/"):
+        list_writable_database_urls(storage)
     first.execute_sql("SELECT pg_promote()")
+    assert list_writable_database_urls(storage) == urls[:1], "the failed primary will follow the promoted standby"
     wait_for(lambda: phone.try_register("back") == 200)
     wait_for(lambda: write_note(phone, "back") == "written")  # each query thread reconnects itself
 
@@ -117,9 +124,23 @@ def test_read_only_mariadb_is_not_written_even_by_a_privileged_user(url, engine,
         assert (len(rows("SELECT * FROM location")), rows("SELECT * FROM notes")) == (1, [])
         assert node.ctl("db_status")["databases"][0]["error"] == "the server is read-only"
         with pytest.raises(SipherdError, match="is read-only"):
-            list(filter_writable_database_urls([url]))
+            list_writable_database_urls(StorageSettings.model_construct(urls=(url,)))
     finally:
         mariadb.execute_sql("SET GLOBAL read_only = 0")
     wait_for(lambda: len(rows("SELECT * FROM location")) == 2)
     wait_for(lambda: write_note(phone, "kept") == "written")
     assert node.log.count("rows loaded") == 1
+
+
+@only_on("mariadb")
+def test_failed_mariadb_is_left_out_only_beside_a_former_replica(url, mariadb):
+    failed = url.replace(f":{mariadb.port}/", f":{find_free_port()}/")
+    storage = StorageSettings.model_construct(urls=(failed, url))
+    assert find_readable_database_url(storage.urls) == url
+    with pytest.raises(SipherdError, match="connect"):
+        list_writable_database_urls(storage)
+    mariadb.execute_sql("SET GLOBAL gtid_slave_pos = '0-2-1'")
+    try:
+        assert list_writable_database_urls(storage) == [url]
+    finally:
+        mariadb.execute_sql("SET GLOBAL gtid_slave_pos = ''")

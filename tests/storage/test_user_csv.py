@@ -7,11 +7,13 @@ import hashlib
 import io
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from loadtests.nodes.servers import wait_for
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
 from proxy.errors import SipherdError
@@ -23,6 +25,7 @@ from workers.provisioning.spreadsheet import TableReader, write_csv
 from workers.provisioning.table_files import TableFile
 from workers.provisioning.table_header import build_layout
 from workers.storage.subscribers import ROWS_PER_STATEMENT
+from workers.storage.user_scanner import FINGERPRINT_FILE
 
 HEADER = "username,domain,password\n"
 PLAIN = f"{HEADER}alice,example.com,pä ss\n007,example.com,0123\n"
@@ -283,6 +286,27 @@ def test_running_server_rejects_the_old_password_at_once(db, url, make_node, oth
         db.load(f"{HEADER}alice,example.com,new\n{more}")
         assert register("old") != 200
         assert register("new") == 200
+
+
+@on_sqlite
+def test_old_password_ends_although_the_import_is_interrupted(db, url, make_node, monkeypatch):
+    node = make_node(f'urls = ["{url}"]', "[auth]\nenabled = true")
+    db.config = node.config_path
+    db.load(f"{HEADER}alice,example.com,old\nbob,example.com,old\n")
+    node.start()
+
+    def register(name: str) -> int:
+        with Phone(name, ("127.0.0.1", node.port)) as phone:
+            return phone.send_request_with_digest_auth("REGISTER", "", Credentials(name, "old")).status
+
+    assert (register("alice"), register("bob")) == (200, 200)
+    wait_for((node.runtime_dir / FINGERPRINT_FILE).exists)
+    monkeypatch.setattr("sipherd.cli.command_line.send_if_running", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        db.load(f"{HEADER}alice,example.com,new\nbob,example.com,old\n")
+    assert "1 changed" in db.capsys.readouterr().out
+    wait_for(lambda: not node.is_registered("alice"))
+    assert (register("alice"), node.is_registered("bob")) == (401, True)
 
 
 def test_aliases_are_imported_without_taking_any_from_another_user(db, rows):

@@ -28,9 +28,10 @@ from workers.runtime.command_report import Report
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.setup import (
-    filter_writable_database_urls,
     find_readable_database_url,
+    list_writable_database_urls,
     open_database,
+    read_database,
     report_database_errors,
 )
 
@@ -109,7 +110,7 @@ class AccountCommands:
         self._report.say(f"{self.id} is removed." if has_changed else f"{self.id} does not exist.")
 
     def _read(self, operation: Callable[[Connection], ResultT]) -> ResultT:
-        return run_transaction(find_readable_database_url(self._config.storage.sql_urls), operation)
+        return run_query(self._config, operation)
 
     def _change(self, build_request: RequestBuilder, check: Callable[[ChangedRecords], None] = lambda _: None) -> bool:
         """Write to every database, and have the servers use what is committed, even if a later database fails.
@@ -125,7 +126,7 @@ class AccountCommands:
             check(changes)
 
         try:
-            for url in filter_writable_database_urls(self._config.storage.sql_urls):
+            for url in list_writable_database_urls(self._config.storage):
                 run_transaction(url, write)
                 committed = CommittedChange.from_changes(changes)
                 self._report.fields["changed"] |= bool(changes.edits)
@@ -165,6 +166,12 @@ class AccountCommands:
         """Return True if this node has sharing tags, and none of them is active."""
         tags = (self._send(self._config, "clusterer_list_shtags", {}) or {}).get("result", ())
         return bool(tags) and not self._config.cluster.anycast and all(tag["State"] != "active" for tag in tags)
+
+
+def run_query(config: Config, query: Callable[[Connection], ResultT]) -> ResultT:
+    """Run a query of a command on the first database that is up. Raise SipherdError if it fails."""
+    with explaining_problems():
+        return read_database(find_readable_database_url(config.storage.sql_urls), query)
 
 
 def run_transaction(url: str, operation: Callable[[Connection], ResultT]) -> ResultT:

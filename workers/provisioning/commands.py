@@ -17,7 +17,7 @@ from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
-from workers.storage.setup import filter_writable_database_urls
+from workers.storage.setup import list_writable_database_urls
 
 _MAX_ROUTES_CONFIRMED: Final = 5
 DRY_RUN_TEXT: Final = "Nothing was changed, because this is a dry run."
@@ -40,7 +40,7 @@ def import_csv(
         warn(warning)
     committed: list[CommittedChange] = []
     try:
-        for url in filter_writable_database_urls(config.storage.sql_urls):
+        for url in list_writable_database_urls(config.storage):
             changes = ChangedRecords(author=identify_shell_user())
             with _naming_database(config, url) as database:
                 counts = records.write_to_database(url, changes, is_dry_run)
@@ -78,7 +78,7 @@ def import_routes(config: Config, send: CommandSender, file: TableFile, group: i
         print(f"database {config.storage.urls.index(url)}: {', '.join(f'{n} {name}' for name, n in counts.items())}.")
 
     if is_dry_run:
-        write(next(filter_writable_database_urls(config.storage.sql_urls)), ChangedRecords())
+        write(list_writable_database_urls(config.storage)[0], ChangedRecords())
         print(DRY_RUN_TEXT)
     else:
         write_table(config, send, write)
@@ -88,7 +88,7 @@ def write_table(config: Config, send: CommandSender, write: Callable[[str, Chang
     """Call `write` with each database's URL, and have the servers load its table, even if a later database fails."""
     changes, is_stored = ChangedRecords(author=identify_shell_user()), False
     try:
-        for url in filter_writable_database_urls(config.storage.sql_urls):
+        for url in list_writable_database_urls(config.storage):
             with _naming_database(config, url):
                 write(url, changes)
             is_stored = True

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from workers.settings.sections import Config
 from workers.storage import subscribers
-from workers.storage.setup import find_readable_database_url, open_database, report_database_errors
+from workers.storage.setup import find_readable_database_url, read_database
 
 _HA1_COLUMN_BY_ALGORITHM: Final = {"MD5": "ha1", "SHA-256": "ha1_sha256", "SHA-512-256": "ha1_sha512t256"}
 
@@ -26,8 +26,7 @@ def read_credentials(config: Config, user: str) -> UserCredentials:
     if not (config.auth.enabled and config.storage.sql_urls):
         return UserCredentials(name, domain, "")
     url = find_readable_database_url(config.storage.sql_urls)
-    with open_database(url) as engine, report_database_errors(engine), engine.begin() as db:
-        row = subscribers.find_user(db, name, domain)
+    row = read_database(url, lambda connection: subscribers.find_user(connection, name, domain))
     if row is None:
         raise SipherdError(f"there is no user {name}@{domain}: add one with `sipherd user add`")
     hashes = (row.get(_HA1_COLUMN_BY_ALGORITHM[each.removesuffix("-sess")]) for each in config.auth.algorithms)

@@ -44,8 +44,8 @@ from workers.storage.aliases import UserAddress
 from workers.storage.setup import (
     find_readable_database_url,
     open_database,
+    read_database,
     report_database_errors,
-    run_in_db_transaction,
 )
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
@@ -158,7 +158,7 @@ class CsvImport(ABC):
         self._line_numbers_by_warning: dict[str, list[int]] = {}
         self._line_number_by_address: dict[UserAddress, int] = {}
         if not tenant:
-            run_in_db_transaction(url, self._read_domainless_users)
+            read_database(url, self._read_domainless_users)
         parse_rows(sheet, self._parse_row, self._progress)
 
     def warnings(self) -> list[str]:
@@ -216,12 +216,11 @@ class CsvImport(ABC):
     def _add_record(self, record: TableRow) -> UserAddress:
         """Parse a row and return its address, or raise SipherdError."""
 
-    def _read_domainless_users(self, connection: Connection) -> list[str]:
-        """Load the names of the users that are stored without a domain. The returned list of messages is empty."""
+    def _read_domainless_users(self, connection: Connection) -> None:
+        """Load the names of the users that are stored without a domain."""
         user = schema.subscriber_table.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
         self._users_without_domain = set(names)
-        return []
 
     def _parse_row(self, record: TableRow) -> None:
         # The messages quote no cell: if the columns are shifted, any cell may be a password.

@@ -12,7 +12,7 @@ from proxy.storage.provisioned import (
     list_replicated_tables,
 )
 from workers.settings.sections import Config
-from workers.storage.setup import open_database, report_database_errors
+from workers.storage.setup import find_readable_database_url, read_database
 
 
 def describe_missing_tables(config: Config) -> list[str]:
@@ -22,8 +22,8 @@ def describe_missing_tables(config: Config) -> list[str]:
     if not (names and config.storage.sql_urls):
         return []
     try:
-        with open_database(config.storage.sql_urls[0]) as engine, report_database_errors(engine):
-            missing = [name for name in sorted(names) if not inspect(engine).has_table(name)]
+        url = find_readable_database_url(config.storage.sql_urls)
+        missing = read_database(url, lambda each: [name for name in sorted(names) if not inspect(each).has_table(name)])
     except SipherdError as error:
         return [str(error)]
     return [f"its database lacks the table {name} of [cluster] provisioned: create it first" for name in missing]

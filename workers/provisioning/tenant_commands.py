@@ -8,12 +8,11 @@ from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection
 
 from proxy.errors import SipherdError
-from workers.provisioning.account_commands import AccountCommands, run_transaction
+from workers.provisioning.account_commands import AccountCommands, run_query
 from workers.provisioning.models import DomainId, Tenant
 from workers.provisioning.store import ChangedRecords, RecordJson
 from workers.provisioning.tenant_store import TenantStore, read_tenant
 from workers.settings.sections import Config
-from workers.storage.setup import find_readable_database_url
 
 _ALL_TENANTS: Final = 2**31 - 2
 
@@ -24,7 +23,7 @@ def list_tenants(config: Config) -> list[RecordJson]:
     def read(connection: Connection) -> list[RecordJson]:
         return TenantStore(connection, config, ChangedRecords()).list_records("", _ALL_TENANTS).items
 
-    return run_transaction(find_readable_database_url(config.storage.sql_urls), read)
+    return run_query(config, read)
 
 
 class TenantAccount(AccountCommands):

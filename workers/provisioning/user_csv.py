@@ -27,7 +27,7 @@ from workers.storage import subscribers
 from workers.storage.aliases import UserAddress, column_text
 from workers.storage.directory_rows import settings_text
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, read_user_flags
-from workers.storage.setup import run_in_db_transaction
+from workers.storage.setup import read_database
 from workers.storage.subscribers import (
     CREDENTIAL_COLUMNS,
     DIGEST_HEX_LENGTH_BY_COLUMN,
@@ -130,16 +130,15 @@ def read_all_users(url: str, convert: Callable[[RowMapping], ResultT]) -> list[R
     """Return the result of `convert` for each row of the table `subscriber`."""
     users: list[ResultT] = []
 
-    def read_users(connection: Connection) -> list[str]:
+    def read_users(connection: Connection) -> None:
         # Read in pages, because the database ends a transaction that is idle for some seconds.
         row_id, last_id = schema.subscriber_table.c.id, -1
         page = ALL_SUBSCRIBERS_QUERY.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
         while rows := connection.execute(page.where(row_id > last_id)).mappings().all():
             users.extend(map(convert, rows))
             last_id = rows[-1]["id"]
-        return []
 
-    run_in_db_transaction(url, read_users)
+    read_database(url, read_users)
     return users
 
 

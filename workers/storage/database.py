@@ -35,6 +35,7 @@ from workers.storage.database_errors import (
 )
 from workers.storage.database_tls import mysql_tls_options, reject_unencrypted_mysql
 from workers.storage.driver_statements import DriverQuery, DriverRows
+from workers.storage.galera import prepare_galera_session
 from workers.storage.row_writer import dialect_family
 from workers.storage.sqlite_write_lock import BUSY_TIMEOUT_MS, WriteLockWatch, begin_transaction
 
@@ -436,6 +437,7 @@ def _mysql_engine(url: URL, is_read_only: bool, timeout_s: int) -> Engine:
     engine = create_engine(url, connect_args=options | tls_options, poolclass=NullPool)
     if tls_options.get("ssl_mode") == "REQUIRED":
         event.listen(engine, "connect", reject_unencrypted_mysql, insert=True)
+    event.listen(engine, "connect", prepare_galera_session)
     event.listen(engine, "connect", _prepare_mysql_reader if is_read_only else _prepare_mysql_writer)
     event.listen(engine, "handle_error", add_sqlstate_to_mysql_error)
     return engine

@@ -42,7 +42,7 @@ from workers.storage.gateway_rows import GatewayRowParser, GatewayRowProblem, Ro
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.rate_files import remove_rate_files, update_rate_files
-from workers.storage.setup import run_in_db_transaction
+from workers.storage.setup import read_database
 
 LOAD_RETRY_DELAY_S: Final = 5.0
 # how long a reload waits for the tables that it adds
@@ -428,7 +428,7 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
         messages += kamailio.conflicting_settings(config)
         return messages + [f"{table} {row}: {reason}" for table, row, reason in row_warnings]
 
-    return run_in_db_transaction(url, inspect_tables)
+    return read_database(url, inspect_tables)
 
 
 def _address_row_errors(rows: Iterable[Row]) -> Iterator[GatewayRowProblem]:

@@ -20,7 +20,7 @@ from proxy.storage import schema
 from proxy.storage.modes import NO_DB
 from workers.settings.sections import Config
 from workers.storage.kamailio_schema import KamailioSchemaDetector
-from workers.storage.setup import run_in_db_transaction
+from workers.storage.setup import read_database
 
 _MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
 # a DATETIME has no zone, and zones differ by multiples of 15 minutes
@@ -46,7 +46,7 @@ def list_incompatibilities_with_opensips(url: str, config: Config) -> list[str]:
             for message in check(connection, config)
         ]
 
-    return run_in_db_transaction(url, operation)
+    return read_database(url, operation)
 
 
 def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:

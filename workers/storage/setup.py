@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeVar
 
 import orjson
 from sqlalchemy import Connection, Engine, Float, Integer, Numeric, String, Table, insert, inspect, select, update
@@ -19,6 +19,7 @@ from proxy.errors import SipherdError
 from proxy.registrar.rows import COLUMN_WIDTHS
 from proxy.storage import schema
 from proxy.storage.provisioned import TableGroups, group_replicated_tables, row_checksum
+from workers.settings.storage import StorageSettings
 from workers.storage import kamailio_schema
 from workers.storage.database import is_read_only_server, make_engine, redact_url
 from workers.storage.database_errors import database_error_text
@@ -27,12 +28,13 @@ from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.provisioned_table import ReplicatedSqlTable
 from workers.storage.record_store import format_store_error, store_class_for_url
 from workers.storage.row_writer import dialect_family
+from workers.storage.write_targets import ServerState, choose_write_targets, read_server_state
 
 _MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
 MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
-_GALERA_STATUS_SQL: Final = "SHOW STATUS WHERE variable_name IN ('wsrep_cluster_state_uuid', 'wsrep_ready')"
 _version_table_columns: Final = schema.version_table.c
 
+ResultT = TypeVar("ResultT")
 
 _PASSWORD_TRIGGER_NAME: Final = "sipherd_one_password"
 _NON_HA1_DIGEST_HASH_COLUMNS: Final = ("ha1_sha256", "ha1_sha512t256", "ha1b")
@@ -138,46 +140,53 @@ def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[
     return run_in_db_transaction(_ensure_sqlite_file(url), operation)
 
 
-def filter_writable_database_urls(urls: Sequence[str]) -> Iterator[str]:
-    """Yield the URLs to which a command must write: those whose servers accept writes, but one per Galera cluster.
-
-    Galera's other servers get the commit a moment later, so a second write would store it twice. Beside such a server,
-    those that are down are skipped. Raise SipherdError if another is down, or all servers are read-only.
-    """
-    states = {url: _probe_server(url) for url in urls}
-    has_galera = any(isinstance(state, _ServerState) and state.galera_database for state in states.values())
-    written = set()
-    for url, state in states.items():
-        if isinstance(state, SipherdError):
-            if not (has_galera and make_url(url).get_backend_name() in ("mysql", "mariadb")):
-                raise state
-        elif not state.is_read_only and (state.galera_database or url) not in written:
-            written.add(state.galera_database or url)
-            yield url
-    if urls and not written:
+def list_writable_database_urls(storage: StorageSettings) -> list[str]:
+    """Return the URLs to which a command must write. Raise SipherdError if one is down, or all are read-only."""
+    states, errors = _probe_servers(storage.sql_urls)
+    targets = choose_write_targets(states, storage.policy)
+    if targets.missing:
+        raise errors[targets.missing[0]]
+    if states and not targets.writable:
         raise SipherdError("every database in [storage] urls is read-only")
+    return targets.writable
+
+
+def list_absent_replicas(storage: StorageSettings) -> list[str]:
+    """Return the URLs of the servers that are down, but will get a change from another one."""
+    states, errors = _probe_servers(storage.sql_urls if len(storage.sql_urls) > 1 else ())
+    return [url for url in errors if url not in choose_write_targets(states, storage.policy).missing]
 
 
 def find_readable_database_url(urls: Sequence[str]) -> str:
-    """Return the first URL whose server is up, or else the first."""
-    return next((url for url in urls if len(urls) == 1 or isinstance(_probe_server(url), _ServerState)), urls[0])
+    """Return the first URL whose server is up, or else the first. A standby comes last, because it may lag behind."""
+    standbys = []
+    for url in urls if len(urls) > 1 else ():
+        with suppress(SipherdError):
+            if not _probe_server(url).is_read_only:
+                return url
+            standbys.append(url)
+    return (standbys or urls)[0]
 
 
-class _ServerState(NamedTuple):
-    is_read_only: bool
-    galera_database: str  # the cluster's UUID and the database's name; "" outside a Galera cluster
+def _probe_servers(urls: Sequence[str]) -> tuple[dict[str, ServerState | None], dict[str, SipherdError]]:
+    states: dict[str, ServerState | None] = dict.fromkeys(urls)
+    errors = {}
+    for url in urls:
+        try:
+            states[url] = _probe_server(url)
+        except SipherdError as error:
+            errors[url] = error
+    return states, errors
 
 
-def _probe_server(url: str) -> _ServerState | SipherdError:
-    try:
-        with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-            is_mysql = dialect_family(connection.dialect) == "mysql"
-            status = dict(map(tuple, connection.exec_driver_sql(_GALERA_STATUS_SQL))) if is_mysql else {}
-            if (cluster := status.get("wsrep_cluster_state_uuid", "")) and status.get("wsrep_ready") != "ON":
-                raise SipherdError(f"{redact_url(engine.url)}: the server is not in sync with its Galera cluster.")
-            return _ServerState(is_read_only_server(connection), cluster and f"{cluster}/{engine.url.database}")
-    except SipherdError as error:
-        return error
+def _probe_server(url: str) -> ServerState:
+    # A read-only connection needs no write lock on SQLite. On a server, it would hide the role.
+    with open_database(url, is_read_only=bool(sqlite_file(url))) as engine, report_database_errors(engine):  # noqa: SIM117
+        with engine.begin() as connection:
+            state = read_server_state(connection)
+    if state is None:
+        raise SipherdError(f"{redact_url(engine.url)}: the server is not in sync with its Galera cluster.")
+    return state
 
 
 def check_database(url: str) -> list[str]:
@@ -188,21 +197,27 @@ def check_database(url: str) -> list[str]:
         except kind.unavailable_exceptions as error:
             message = format_store_error(error)
             raise SipherdError(f"{redact_url(make_url(url))}: {message}.") from None
-    return run_in_db_transaction(url, _schema_problems)
+    return read_database(url, _schema_problems)
 
 
-def run_in_db_transaction(url: str, operation: Callable[[Connection], list[str]]) -> list[str]:
+def run_in_db_transaction(url: str, operation: Callable[[Connection], ResultT]) -> ResultT:
     """Run `operation` in one transaction, converting database errors to SipherdError."""
     with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
         return operation(connection)
 
 
+def read_database(url: str, query: Callable[[Connection], ResultT]) -> ResultT:
+    """Run `query` in a read-only transaction, which does not wait for an import. Raise SipherdError if it fails."""
+    with open_database(url, is_read_only=True) as engine, report_database_errors(engine), engine.begin() as connection:
+        return query(connection)
+
+
 @contextmanager
-def open_database(url: str) -> Iterator[Engine]:
+def open_database(url: str, is_read_only: bool = False) -> Iterator[Engine]:
     """Yield an engine for a command. Raise SipherdError if an SQLite file is missing."""
     if problem := describe_missing_sqlite_file(url, remedy="create it with `sipherd db create`"):
         raise SipherdError(problem)
-    engine = make_engine(make_url(url), timeout_s=_MIGRATION_TIMEOUT_S)
+    engine = make_engine(make_url(url), is_read_only, timeout_s=_MIGRATION_TIMEOUT_S)
     try:
         yield engine
     finally:
@@ -381,7 +396,7 @@ def describe_schema(url: str) -> list[str]:
             return [] if is_empty else [f"OpenSIPS' schema{kamailio_note if kamailio.kamailio_table_names else ''}"]
         return ["Kamailio's schema, which sipherd does not alter"]
 
-    return [] if store_class_for_url(url) else run_in_db_transaction(url, operation)
+    return [] if store_class_for_url(url) else read_database(url, operation)
 
 
 def _missing_columns(connection: Connection) -> Sequence[tuple[Table, list[Any]]]:
@@ -447,9 +462,7 @@ def list_record_checksums(url: str, tables: Sequence[str]) -> list[str]:
     Each line has a record's table, its key as JSON and a checksum of its rows. It contains no
     passwords or password hashes. `tables` is a value of `[cluster] provisioned`.
     """
-    return run_in_db_transaction(
-        url, lambda item: list(_iter_record_checksum_lines(item, group_replicated_tables(tables)))
-    )
+    return read_database(url, lambda item: list(_iter_record_checksum_lines(item, group_replicated_tables(tables))))
 
 
 def _iter_record_checksum_lines(connection: Connection, groups: TableGroups) -> Iterator[str]:

@@ -52,7 +52,7 @@ from workers.storage.query_handlers import (
     row_to_fields,
 )
 from workers.storage.row_writer import dialect_family, split_into_write_chunks
-from workers.storage.setup import open_database, report_database_errors, run_in_db_transaction
+from workers.storage.setup import read_database
 
 # hex digits
 DIGEST_HEX_LENGTH_BY_COLUMN: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}
@@ -119,8 +119,7 @@ def local_domains(config: Config) -> tuple[str, ...]:
 
 def read_served_domains(config: Config, url: str) -> Domains:
     """Return the configured domains together with those in a database's `domain` table, if it has one."""
-    with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-        return list_served_domains(connection, config)
+    return read_database(url, lambda connection: list_served_domains(connection, config))
 
 
 def list_served_domains(connection: Connection, config: Config) -> Domains:
@@ -366,7 +365,7 @@ def list_subscribers(url: str, only_suspended: bool = False) -> list[str]:
         users = sorted((normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows)
         return [f"{name}@{domain}" for domain, name in users]
 
-    return run_in_db_transaction(url, operation)
+    return read_database(url, operation)
 
 
 def _user_condition(name: str, domain: str) -> ColumnElement[bool]:

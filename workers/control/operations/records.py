@@ -27,7 +27,8 @@ from workers.provisioning.store import (
     RecordPage,
 )
 from workers.storage.circuit_breaker import DatabaseUnavailable
-from workers.storage.database import Database
+from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.write_targets import ServerState, choose_write_targets, read_server_state
 
 ResultT = TypeVar("ResultT")
 Transaction = Callable[[ChangedRecords, Connection], ResultT]
@@ -206,16 +207,33 @@ def preview(context: OperationContext, table: str, transaction: Transaction[Resu
 
 
 def _list_writable_databases(context: OperationContext) -> dict[int, Database]:
-    """Return the databases by number. A standby is left out, because it gets the changes from its primary."""
+    """Return the databases to which a change must be written, by number."""
     if not context.has_database:
         raise ApiProblem(HTTPStatus.CONFLICT, NO_DATABASE_TEXT)
-    databases = {number: each for number, each in enumerate(context.resources.writers) if not each.is_standby()}
-    if not databases:
+    storage, writers = context.config.storage, context.resources.writers
+    if len(writers) == 1:
+        if not writers[0].is_writable():
+            raise _make_unavailable_error(0)
+        return {0: writers[0]}
+    urls = storage.sql_urls
+    targets = choose_write_targets(dict(zip(urls, map(_read_state, writers), strict=True)), storage.policy)
+    if targets.missing:  # fail before the databases start to differ
+        detail = f"Database {urls.index(targets.missing[0])} is unavailable. Nothing was changed."
+        raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+    if not targets.writable:
         raise _make_unavailable_error(0)
-    for number, database in enumerate(context.resources.writers[1:], 1):
-        if database.probe():  # fail before the databases start to differ
-            raise ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"Database {number} is unavailable. Nothing was changed.")
-    return databases
+    return {number: writers[number] for number in map(urls.index, targets.writable)}
+
+
+def _read_state(database: Database) -> ServerState | None:
+    """Return the role of a database's server, or None if it is down."""
+    database.drop_connection()  # only a new one shows that the database still exists, and where a load balancer leads
+    try:
+        return database.run_in_transaction(read_server_state, read_only=True)
+    except DatabaseUnavailable:
+        return None
+    except SqlStatementRejected:  # an SQL proxy may not pass the queries on
+        return ServerState()
 
 
 def _make_unavailable_error(number: int) -> ApiProblem:

@@ -9,7 +9,7 @@ from functools import partial
 from sqlalchemy import Connection
 
 from proxy.errors import SipherdError
-from workers.provisioning.account_commands import run_transaction
+from workers.provisioning.account_commands import run_query, run_transaction
 from workers.provisioning.commands import DRY_RUN_TEXT, CommandSender, naming_file, warn, write_table
 from workers.provisioning.csv_import import TerminalProgressLine
 from workers.provisioning.decks import store
@@ -18,7 +18,6 @@ from workers.provisioning.spreadsheet import write_csv
 from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
 from workers.settings.sections import Config
-from workers.storage.setup import find_readable_database_url
 from workers.system.clocks import wall_ms
 
 
@@ -49,7 +48,7 @@ def remove_rates(config: Config, send: CommandSender, carrier: str) -> None:
 
 def list_rates(config: Config) -> None:
     """Print a line for each deck."""
-    decks = run_transaction(find_readable_database_url(config.storage.sql_urls), store.list_decks)
+    decks = run_query(config, store.list_decks)
     for each in decks:
         imported = store.format_time(each.imported_at_ms // 1_000)
         print(f"{each.carrier}: {each.prefix_count:,} prefixes{each.currency and ' in '}{each.currency}, {imported}")
@@ -63,8 +62,7 @@ def export_rates(config: Config, carrier: str) -> None:
 
 
 def _read_stored_deck(config: Config, carrier: str) -> store.StoredDeck:
-    url = find_readable_database_url(config.storage.sql_urls)
-    return run_transaction(url, partial(store.read_stored_deck, config=config, carrier=carrier))
+    return run_query(config, partial(store.read_stored_deck, config=config, carrier=carrier))
 
 
 def _write(config: Config, send: CommandSender, write: Callable[[Connection, ChangedRecords], object]) -> None:
