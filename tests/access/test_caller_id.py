@@ -90,6 +90,24 @@ def test_forwarding_presents_only_a_verified_caller(tmp_path):
         )
 
 
+@pytest.mark.parametrize("identity", ["<tel:+49305550>", '\\"Acme\\" <tel:+49305550>, <sip:acme@example.com>'])
+@pytest.mark.parametrize(
+    ("source", "headers", "presented"),
+    [
+        (STRANGER, {}, "tel:+49305550"),
+        (STRANGER, {"Privacy": "id"}, "sip:anonymous@anonymous.invalid"),
+        (CARRIER, {}, OUTSIDER),
+    ],
+)
+def test_policys_identity_lets_no_unverified_from_reach_a_carrier(tmp_path, identity, source, headers, presented):
+    forward = f'await request.forward("{ABROAD}", by=await request.find_user("{BOB}"))'
+    second_run = f'request.headers["P-Asserted-Identity"] = "{identity}"\n  {TO_CARRIER}'
+    kit = make_kit(tmp_path, f"if request.transferred_by:\n  {second_run}\nelse:\n  {forward}")
+    invite = kit.request("INVITE", aor(BOB), caller=OUTSIDER, source=source, headers=headers)[-1].message
+    assert invite.from_uri.decode() == presented
+    assert b"<tel:+49305550>" in invite.named(b"P-Asserted-Identity")[0]
+
+
 @pytest.mark.parametrize("way", range(4))
 @pytest.mark.parametrize("sender", ["user", "carrier"])
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ from proxy.features.topology_hiding.withheld import contains_any, list_revealing
 from proxy.gateways.gateway import GatewaySet
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import CONTACT, FROM, P_ASSERTED_IDENTITY, VIA
-from proxy.sip.headers import parse_name_addr, rewrite_name_addr
+from proxy.sip.headers import parse_name_addr, rewrite_name_addr, split_commas
 from proxy.sip.uri import parse_uri
 
 
@@ -63,7 +63,7 @@ def protect_caller_id(request: ProxyRequest, targets: list[Target] | None, gatew
         if forwarding.is_invite or request.method == "MESSAGE":
             _present_display_name(request)
     elif has_auth and request.forwarded_by is not None and (targets is None or not are_phones(targets)):
-        _screen_forwarded_call(request)
+        _screen_forwarded_call(request, is_user or is_asserted)
     if is_withheld(forwarding.message, forwarding.pending_header_changes) and not request._is_emergency():
         untrusted = _list_untrusted(forwarding, targets) if gateways is None else []
         if untrusted or (has_auth and (is_user or is_asserted)):
@@ -168,13 +168,26 @@ def _present_display_name(request: ProxyRequest) -> None:
         forwarding.rewrite_from_to_or_call_id(FROM, rewrite_name_addr(sender, name, None))
 
 
-def _screen_forwarded_call(request: ProxyRequest) -> None:
+def _screen_forwarded_call(request: ProxyRequest, is_verified: bool) -> None:
     """Keep a user from presenting any number by forwarding or transferring an unauthenticated call to a carrier."""
     forwarding = request.forwarding
-    if _has_asserted_identity(forwarding):
+    if FROM in forwarding.headers_before_rewrite and not is_marked_as_unverified(forwarding):
         return
-    if FROM not in forwarding.headers_before_rewrite or is_marked_as_unverified(forwarding):
+    if not _has_asserted_identity(forwarding):
         apply_screening(request, b"", (), None)
+    elif not is_verified:  # the identity is the policy's, but many carriers present From
+        _show_asserted_identity(forwarding)
+
+
+def _show_asserted_identity(forwarding: ForwardingState) -> None:
+    """Replace the caller in From by the one in P-Asserted-Identity, or by nobody if the call is withheld."""
+    if is_withheld(forwarding.message, forwarding.pending_header_changes):
+        forwarding.anonymize_from()
+        return
+    values = forwarding.header_changes().values_after_changes(b"P-Asserted-Identity")
+    identity = parse_name_addr(split_commas(values[0])[0])
+    sender = rewrite_name_addr(forwarding.message.from_addr, identity.display, identity.uri)
+    forwarding.rewrite_from_to_or_call_id(FROM, sender)
 
 
 def _list_untrusted(forwarding: ForwardingState, targets: list[Target] | None) -> list[Target]:
