@@ -64,7 +64,9 @@ class GatewayConfigUpdater:
         # an old snapshot lacks newly configured sets
         table_data = self._gateway_definitions.data_from_database
         has_relays = TABLE_DATA_KEY_FOR_RTPENGINE_ROWS in table_data or not self._process_context.config.media.table
-        has_decks = TABLE_DATA_KEY_FOR_DECKS in table_data or not may_have_rate_decks(self._process_context.config)
+        is_successor = bool(self._process_context.listener_ids_by_draining_worker)  # it has its predecessor's decks
+        needs_decks = may_have_rate_decks(self._process_context.config) and not is_successor
+        has_decks = TABLE_DATA_KEY_FOR_DECKS in table_data or not needs_decks
         is_loaded = has_relays and has_decks and table_sets <= table_data.get("groups", {}).keys()
         return is_loaded or self._process_context.tables.gateways.db_load_attempts > 0
 

@@ -798,6 +798,14 @@ def test_worker_waits_for_first_load_of_gateway_and_relay_tables(context, tmp_pa
     assert results == [False, True] * 3, "configured gateways wait for their rate decks"
 
 
+def test_worker_of_an_upgrade_waits_for_no_decks_that_its_predecessor_lacked(context, tmp_path):
+    sections = {"gateways": {"out": {"members": {"a": {"uri": "sip:192.0.2.1"}}}}}
+    with worker_with_settings(context, tmp_path / "own", storage={"urls": ["sqlite:///x.db"]}, **sections) as harness:
+        assert not harness.worker.gateways.is_initial_load_done
+        context.listener_ids_by_draining_worker = {1: (0,)}
+        assert harness.worker.gateways.is_initial_load_done
+
+
 # -- Periodic checks -------------------------------------------------------------------------------
 
 
