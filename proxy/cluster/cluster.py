@@ -78,7 +78,7 @@ class Cluster:
         self.enabled = True
         # see proxy/dialog/billing/clock_steps.py; 0 without dialogs
         self.dialog_clock_minus_monotonic_ms = 0
-        self.lone_takeover_at = NEVER_SEEN_TIMESTAMP  # when this node last took a lease while its peers were silent
+        self.lone_takeover_at = NEVER_SEEN_TIMESTAMP  # when this node last took a lease after its peers were silent
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._usage_report_sequence = 0

@@ -49,9 +49,11 @@ def make_link_report(connectivity: Connectivity, address_probes: ProbeHistory, n
 def is_peer_better_connected(connectivity: Connectivity, peer: LinkReport, received_at: int, now: int) -> bool:
     """Return True if a peer gets a kind of response that this node does not, and the virtual IP seems dead.
 
-    A router that has just returned may respond to one node a second before the other, which does not count.
+    A router that has just returned may respond to one node a second before the other, which does not count. While this
+    node's link works, a brief silence of the virtual IP does not count either, because the peer may be losing packets.
     """
-    if peer.reach <= connectivity.reach or peer.address & AddressProbe.RESPONDS or connectivity.has_traffic(now):
+    signs_of_life = AddressProbe.RESPONDS | AddressProbe.MISSED if connectivity.reach else AddressProbe.RESPONDS
+    if peer.reach <= connectivity.reach or peer.address & signs_of_life or connectivity.has_traffic(now):
         return False
     missing = (history for kind, history in connectivity.probes.items() if connectivity.reach < kind <= peer.reach)
     history = max(missing, key=lambda each: each.silent_since)

@@ -29,6 +29,7 @@ _TRIAL_MS: Final = 1_000
 _FIRST_TRIAL_DELAY_MS: Final = 4_000
 _TRIAL_DELAY_MS: Final = 8_000
 _PREFERENCE_MS: Final = 5_000  # how long a free lease is left to a peer, whose keepalived may be stopped
+_ADDRESS_REMOVAL_MS: Final = 1_000  # a replaced holder that has the virtual IP for longer is the one that keeps it
 _HANDOVER_NOTICE_MS: Final = 300  # for the peer's keepalived to start listening
 _HANDOVER_TIMEOUT_MS: Final = 10_000
 _HANDOVER_RETRY_DELAY_MS: Final = 60_000
@@ -83,7 +84,9 @@ class Lease:
     def may_have_address(self) -> bool:
         """True if keepalived or Pacemaker may give this node the virtual IP."""
         if self.state is State.HANDING_OVER:
-            return self._updated_at < self._state_since + _HANDOVER_NOTICE_MS
+            # On a lossy link the offer can take seconds to arrive, and the peer would not take the address meanwhile.
+            is_offer_confirmed = any(peer.confirmed_at >= self._state_since for peer in self.seen.peers)
+            return not is_offer_confirmed or self._updated_at < self._state_since + _HANDOVER_NOTICE_MS
         return self.state is not State.STANDBY
 
     def find_holder(self, now: int) -> int:
@@ -173,9 +176,12 @@ class Lease:
         if self.is_active and transition.target is State.STANDBY:
             self._released_at = now
             self._free_since = now
-            # The keepalived of a replaced holder may have displaced the new one.
-            is_yielding = self.state is State.HANDING_OVER or transition.condition is Condition.REPLACED
-            self._yields_until = now + _PREFERENCE_MS if is_yielding else NEVER
+            if self.state is State.HANDING_OVER:
+                self._yields_until = now + _PREFERENCE_MS
+            elif transition.condition is Condition.REPLACED:  # its keepalived may have displaced the new holder
+                self._yields_until = now + _ADDRESS_REMOVAL_MS
+            else:
+                self._yields_until = NEVER
             self._is_last_holder = transition.condition is not Condition.REPLACED
             self.seen.address_probes = ProbeHistory()
         elif not self.is_active and transition.target is State.HOLDER:
@@ -256,7 +262,9 @@ class Lease:
             return Reason.ADDRESS_RESPONDS
         if seen.is_peer_renewing_key(now):
             return Reason.WITNESS_NAMES_PEER
-        is_listening_useful = self.state is not State.TRYING and not seen.is_cut_off(now)
+        # A candidate listens while it waits to be elected. If it stepped back, keepalived would start again.
+        has_stood = self.state is State.CANDIDATE and self._state_since >= self._running_since
+        is_listening_useful = not (has_stood or self.state is State.TRYING or seen.is_cut_off(now))
         return Reason.LISTENING if is_listening_useful and not self._has_listened(now, CANDIDATE_SILENCE_MS) else None
 
     def _is_peer_preferred(self, now: int) -> bool:
@@ -314,8 +322,13 @@ class Lease:
         return max(self._state_since + self._trial_delay_ms, doubt_since + _FIRST_TRIAL_DELAY_MS)
 
     def _has_passed_trial(self, now: int) -> bool:
-        """Return True if the connection has lasted so long that a real holder would have taken the address back."""
-        return self.seen.has_address and now >= self.seen.connectivity.lost_at + CANDIDATE_SILENCE_MS
+        """Return True if the connection has lasted so long that a real holder would have taken the address back.
+
+        If the probes get responses again, an outage of both nodes may have ended, so the last holder gets a head start.
+        """
+        connectivity = self.seen.connectivity
+        wait_ms = LISTENING_MS if connectivity.reach and not self._is_last_holder else CANDIDATE_SILENCE_MS
+        return self.seen.has_address and now >= connectivity.lost_at + wait_ms
 
     def _is_trial_over(self, now: int) -> bool:
         """Return True after a trial without a response, and if the node is back in touch without the address."""

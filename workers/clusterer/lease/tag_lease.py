@@ -96,9 +96,11 @@ class TagLease:
             self._log.notice("lease acquired", tag=self.name)
             lease.epoch = self.cluster.activate_sharing_tag(self.name, now, wall_ms)
             self._contested_since = NEVER
-            if seen.can_probe_address and seen.find_last_sign_of_holder() != NEVER:
+            has_predecessor = seen.find_last_sign_of_holder() != NEVER
+            if seen.can_probe_address and has_predecessor:
                 self._taken_over_at = now
-            if seen.is_alone(now):
+            # After a stall of the link, the peer's vote can arrive before its last changes.
+            if seen.is_alone(now) or (has_predecessor and now < self._alone_at + STANDBY_LISTENING_MS):
                 self.cluster.lone_takeover_at = now
         self._postpone_outage(now)
         self.rank = self._find_rank(now)
