@@ -37,9 +37,9 @@ from proxy.features.dialog_tracking.failover.ring_timeout import must_wait_for_4
 from proxy.features.dialog_tracking.failover.setup_state import (
     CallSetupState,
     StoredBranch,
-    load_pending_invite_state,
     restore_target_uri_and_path,
 )
+from proxy.features.dialog_tracking.failover.setup_times import load_setup_in_local_time
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import leads_to_gateway
 from proxy.features.home_nodes.forwarding import leads_to_woken_phone
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
@@ -275,7 +275,7 @@ class InviteRecoveryAfterTakeover(TimerOwner):
             forward_target = None
         # The timer lets the other branches be restored first, in case this one fails at once.
         worker.transaction_layer.timers.start(worker.now, 0.0, _ForwardRerun(forward, forward_target), 0)
-        state = load_pending_invite_state(dialog)
+        state = load_setup_in_local_time(dialog)
         if state is not None and state.branches:
             replay = request.stored_invite_replay = InviteRecoveryAfterTakeover(request, dialog, state, lambda: None)
             replay.may_send_invite = replay.may_send_invite and self.may_send_invite

@@ -65,6 +65,7 @@ from proxy.features.dialog_tracking.failover.setup_state import (
     load_pending_invite_state,
     take_call_setup_ownership,
 )
+from proxy.features.dialog_tracking.failover.setup_times import load_setup_in_local_time
 from proxy.features.dialog_tracking.failover.takeover_scan import RowHandler, Rows, TakeoverScan
 from proxy.features.dialog_tracking.failover.unreplicated import UnreplicatedDialogFilter
 from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher, discard_invite_silently
@@ -428,7 +429,7 @@ class CallSetupFailover:
 
     def _expire_if_overdue(self, dialog: Dialog) -> None:
         """Expire a call that is too old to be resumed, because it would hold its channels for minutes."""
-        state = load_pending_invite_state(dialog)
+        state = load_setup_in_local_time(dialog)
         if state is None or state.listener == LISTENER_ID_FOR_OWN_REQUESTS or not self._is_overdue(state):
             return
         if (
@@ -556,7 +557,7 @@ class CallSetupFailover:
         takeover.
         """
         worker = self.worker
-        state = load_pending_invite_state(dialog) if dialog.state < DialogState.CONFIRMED else None
+        state = load_setup_in_local_time(dialog) if dialog.state < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
         if dialog.state > STATE_EARLY:  # a transfer may have missed the 2xx
