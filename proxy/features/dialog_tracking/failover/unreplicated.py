@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.branch import CHALLENGE_STATUSES
-from proxy.core.cseq import MAX_CSEQ_OFFSET, read_cseq_offset
+from proxy.core.cseq import MAX_CSEQ_OFFSET, keep_original_cseq, read_cseq_offset
 from proxy.core.forwarding import MEDIA_RELAY_ROUTE_PARAM
 from proxy.core.hooks import Feature
 from proxy.core.reject_reasons import gateway_cdr_fields
@@ -292,6 +292,9 @@ def _placeholder_dialog_for_request(tracker: DialogTracker, forwarding_state: Fo
     tags = message.from_tag, message.to_tag
     caller, callee = tags if forwarding_state.is_sent_by_caller else tags[::-1]
     shift = read_cseq_offset(forwarding_state.flow_tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_OFFSET else 0
+    if message.method == "BYE" and not shift:
+        # The call's record may have gone. The recipient then repeats its response to a copy that had another CSeq.
+        keep_original_cseq(forwarding_state)
     return make_placeholder_for_unreplicated_dialog(
         tracker.store,
         message.call_id,
