@@ -37,11 +37,13 @@ from proxy.features.media.commands import RelayLeg
 from proxy.features.media.leg_sdp import TransferableLegs
 from proxy.features.media.profiles import MEDIA_PROFILES, MediaProfile, is_websocket, profile_of_sdp
 from proxy.features.media.receiving_leg import RelayHop
+from proxy.features.media.relays import NgResponse
 from proxy.features.media.sdp_origin import store_media_relay_sdp_origins
 from proxy.features.media.session import Link, PartySdp
 from proxy.sip.address import Address, parse_address, parse_hostport_with_uri_params
 from proxy.sip.header_ids import FROM, TO
 from proxy.sip.message import Message, parse
+from proxy.sip.sdp import parse_sdp
 from proxy.sip.sdp_streams import fit_streams
 
 # steps in which the transferee exchanges SDP with the transfer target
@@ -71,7 +73,8 @@ def move_link(
 ) -> None:
     """Make a call's relay send the media of `party` to the address in `sdp`, without a re-INVITE.
 
-    `on_done` gets False if that is not possible.
+    `on_done` gets False if that is not possible. That includes a relay that has lost the session, because it creates
+    another one with ports that the party does not know.
     """
     media, session = worker.features.get(MediaAnchor), load_media_session(dialog)
     tag, link_tag = dialog.party(party).tag, dialog.party(party).other.tag
@@ -80,7 +83,16 @@ def move_link(
         return
     session.sdp_by_tag[link_tag].received_sdp = fit_streams(sdp, session.sdp_from(tag), is_answer=False)
     answerer = RelayLeg(tag, link_tag, None, _build_link(worker, dialog, link_tag, _find_future_peer(worker, dialog)))
-    media.replay_exchange(dialog, session, answerer, lambda response: on_done(b"sdp" in (response or ())))
+    known_ports = _list_ports(session.sdp_by_tag[tag].rewritten_sdp)
+
+    def on_response(response: NgResponse | None) -> None:
+        on_done(response is not None and b"sdp" in response and _list_ports(response[b"sdp"]) == known_ports)
+
+    media.replay_exchange(dialog, session, answerer, on_response)
+
+
+def _list_ports(sdp: bytes) -> list[int]:
+    return [stream.port for stream in parse_sdp(sdp).streams if stream.port]
 
 
 def _build_link(worker: WorkerContext, dialog: Dialog, tag: bytes, peer: CallPartyReference | None) -> Link:

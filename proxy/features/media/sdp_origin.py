@@ -178,6 +178,21 @@ def _mark_as_rewritten(dialog: Dialog, party: CallPartyReference) -> bool:
     return dialog.put_entry(SDP_ORIGINS_FIELD, _party_origin_key(party), origin.encode())
 
 
+def raise_next_sdp_version(dialog: Dialog, party: CallPartyReference) -> None:
+    """Give a party's next SDP a higher version even if it seems unchanged, because the party may have another one."""
+    store_media_relay_sdp_origins(dialog)
+    dialog.update(_forget_sdp_hash, party)
+
+
+def _forget_sdp_hash(dialog: Dialog, party: CallPartyReference) -> bool:
+    origin = _last_sdp_origin(dialog, party)
+    if origin is None:
+        return False
+    origin.sdp_hash = b""
+    origin.is_rewritten = True
+    return dialog.put_entry(SDP_ORIGINS_FIELD, _party_origin_key(party), origin.encode())
+
+
 def _last_sdp_origin(dialog: Dialog, party: CallPartyReference) -> _SdpOrigin | None:
     stored = dialog.get_entry(SDP_ORIGINS_FIELD, _party_origin_key(party))
     return _decode_origin(stored) or _initial_sdp_origin(dialog, party)

@@ -437,7 +437,7 @@ class PendingSdpRewrite:
         """Send the SDP to the next media relay after the current relay has failed.
 
         If there is no other relay, the same relay is tried again, but only after a timeout
-        (`ng_response` is None). Return False if no further attempt is made.
+        (`ng_response` is None). Return False if the SDP has failed.
         """
         relay_client, is_answer = self.media_anchor.relay_client, session.carries_sdp_answer(self.message)
         failed_session = (self.relay_name, call_id_at_media_relay(self.dialog, session.relay_call_id_suffix))
@@ -452,10 +452,14 @@ class PendingSdpRewrite:
             if ng_response is None and not is_established_relay:
                 relay_client.deletes_for_down_relays.append(failed_session)
         elif ng_response is not None or self.sent_command_count >= MAX_RELAY_ATTEMPTS:
-            if is_answer:  # it is forwarded unchanged, and a move needs it later
+            if is_answer:  # it is forwarded without the relay, and a move needs it later
+                earlier = _find_earlier_rewrite(self.dialog, session, self.receiver.sender_tag, self.sdp)
                 self._request_move(session, RELAY_UNREACHABLE)
-                session.update_offer_answer_state(self.message, self.sdp, self.sdp)
+                session.update_offer_answer_state(self.message, self.sdp, earlier or self.sdp)
                 store_media_session(self.dialog, session)
+                if earlier:
+                    self.callback(earlier)
+                    return True
             elif session.previous_relay and not has_party_moved(self.dialog):
                 relay_client.deletes_for_down_relays.append(failed_session)
                 session.revert_to_previous_relay()
@@ -529,6 +533,17 @@ class PendingSdpRewrite:
             self.media_anchor.discard_session(self.dialog, session)
         self.dialog.update(remove_media_session, {})
         self.callback(b"")
+
+
+def _find_earlier_rewrite(dialog: Dialog, session: MediaSession, sender_tag: bytes, sdp: bytes) -> bytes:
+    """Return the relay's version of an SDP that its sender has not changed in an established call; empty if none.
+
+    A relay that misses commands may still forward RTP, and the SDP as received would divert the audio from it.
+    """
+    previous = session.sdp_by_tag.get(sender_tag)
+    if previous is None or previous.received_sdp != sdp or session.previous_relay or not dialog.answered_ms:
+        return b""
+    return previous.rewritten_sdp
 
 
 def _continue_origin_of_lost_answer(session: MediaSession, receiver: RelayLeg, sdp: bytes, rewritten: bytes) -> bytes:

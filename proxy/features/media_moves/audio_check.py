@@ -11,7 +11,14 @@ from proxy.features.media.rtp_activity import FLOWS_WITH_AUDIO, Flow
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.conversation_job import ConversationJob
 from proxy.features.media_moves.party_audio import PacketWatch, PartyAudio, only_listens_behind_nat
-from proxy.features.media_moves.remedies import Remedy, ask_to_send, finish_remedy, repeat_offer, restart_stream
+from proxy.features.media_moves.remedies import (
+    Remedy,
+    ask_to_send,
+    finish_remedy,
+    repeat_offer,
+    repeat_offer_as_new,
+    restart_stream,
+)
 from proxy.features.media_moves.risks import Risk, find_encryption_risk
 from proxy.limits.counters import MEDIA_MOVES_WITHOUT_AUDIO
 
@@ -85,7 +92,7 @@ class AudioCheckJob(ConversationJob):
                 self._report(silent, flows)
                 return
             for index, audio in silent.items() if self._mover.may_reinvite(move) else ():
-                remedy = _choose_remedy(audio, flows[index], flows[1 - index], waited_s)
+                remedy = _choose_remedy(audio, flows[index], flows[1 - index], waited_s, move)
                 if remedy is not None and (index, remedy) not in tried:
                     tried.add((index, remedy))
                     self._is_remedy_likely = True
@@ -128,13 +135,19 @@ class AudioCheckJob(ConversationJob):
             call.update_or_retry(put_missing_audio, senders, receivers, str(cause))
 
 
-def _choose_remedy(audio: PartyAudio, flow: Flow, peer_flow: Flow, waited_s: float) -> Remedy | None:
+def _choose_remedy(audio: PartyAudio, flow: Flow, peer_flow: Flow, waited_s: float, move: MediaMove) -> Remedy | None:
+    """Return the remedy for a silent party. A `move` without a cause means that a party has made the last offer."""
     if flow is Flow.UNDECRYPTABLE:
         return restart_stream
     if not audio.should_send:
         return ask_to_send
-    does_any_party_send = Flow.FEW_PACKETS in (flow, peer_flow) or peer_flow in FLOWS_WITH_AUDIO
-    return repeat_offer if does_any_party_send and waited_s >= _REPEAT_OFFER_AFTER_S else None
+    if Flow.FEW_PACKETS not in (flow, peer_flow) and peer_flow not in FLOWS_WITH_AUDIO:
+        return None
+    is_due = waited_s >= _REPEAT_OFFER_AFTER_S
+    if move.cause:
+        return repeat_offer if is_due else None
+    # A party that sends nothing at all has probably taken that offer for a retransmission.
+    return repeat_offer_as_new if is_due or (flow is Flow.NOTHING and not audio.uses_ice) else None
 
 
 def _name_roles(conversation: Conversation, call: Dialog, indexes: list[int]) -> list[str]:

@@ -13,6 +13,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import UNFINISHED_REMEDY_FIELD
 from proxy.dialog.view import Party
 from proxy.features.media.move_state import BY_COMMAND, MoveState, has_unfinished_remedy
+from proxy.features.media.sdp_origin import raise_next_sdp_version
 from proxy.features.media_moves.conversation import Conversation
 from proxy.features.media_moves.conversation_job import ConversationJob, retry_delay_ms
 from proxy.features.media_moves.offer import OFFER_TIMEOUT_S, MoveOffer
@@ -30,6 +31,13 @@ async def repeat_offer(job: ConversationJob, index: int) -> None:
     """Offer the current session again, so that a party that has latched on to the old relay looks again."""
     if job.may_try_remedy():
         await _offer(job, index)
+
+
+async def repeat_offer_as_new(job: ConversationJob, index: int) -> None:
+    """Offer the current session with a higher version, because the party may have the SDP that a failed node sent."""
+    party = job.conversation.parties[index]
+    raise_next_sdp_version(party.dialog, party.reference)
+    await repeat_offer(job, index)
 
 
 async def ask_to_send(job: ConversationJob, index: int) -> None:
