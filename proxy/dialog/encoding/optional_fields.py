@@ -43,7 +43,7 @@ class MergeRule(Enum):
     WITH_SDP_ANSWER = 3  # as `WITH_2XX` and `WITH_MOVE`, unless the winner has begun a move or has a later request
     WITH_MOVE = 4  # if both have seen the 2xx, and only the loser has moved the media
     WITH_FORWARD = 5  # if only the loser knows the forward to the gateway that has answered
-    WITH_TRANSFER = 6  # if only the loser has seen the running transfer begin
+    WITH_TRANSFER = 6  # if only the loser has seen the running transfer begin, or its target answer
     WITH_ANSWER_TIME = 7  # if the call gets the loser's answer time
     WITH_END_TIME = 8  # if the call ends by a BYE that only the loser has seen
     EITHER_IF_ANCHORED = 9  # if the loser has it and the call uses a media relay; until the CDR

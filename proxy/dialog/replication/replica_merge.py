@@ -29,7 +29,7 @@ have the same number. If their times agree too (call_identity.py), they count as
 ringing record wins over one without any response.
 
 If only the losing record knows of a callee's ACK or BYE, the result has the winner's version and
-the loser's state for that leg. The same holds for a running transfer that only the loser knows.
+the loser's state for that leg. The same holds for a running transfer of which the loser knows more.
 Each leg also gets the higher CSeq numbers of the two records. The call gets the earlier answer, the better end
 (call_end.py) and the later last recorded activity, unless its CDR is written. Each optional field has its rule
 in optional_fields.py.
@@ -83,6 +83,7 @@ from proxy.dialog.encoding.optional_fields import (
     FORWARDS_FIELD,
     ROUTED_TWICE_FIELD,
     TRANSFER_COUNT_FIELD,
+    TRANSFER_FIELD,
     MergeRule,
 )
 from proxy.dialog.encoding.record import (
@@ -251,7 +252,7 @@ def _may_lack_leg_progress(winner: bytes, loser: bytes) -> bool:
     if has_flag(loser, FLAG_TIMED_OUT_WHILE_NODE_ISOLATED):
         return False
     if has_flag(winner, FLAG_HAS_BRIDGE_STATE) or has_flag(loser, FLAG_HAS_BRIDGE_STATE):
-        for name in (BRIDGE_FIELD, TRANSFER_COUNT_FIELD):
+        for name in (BRIDGE_FIELD, TRANSFER_COUNT_FIELD, TRANSFER_FIELD):
             if read_optional_field_value(winner, name) != read_optional_field_value(loser, name):
                 return True
     for index in range(count_legs(loser)):

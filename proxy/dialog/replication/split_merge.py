@@ -29,6 +29,7 @@ from proxy.dialog.encoding.optional_fields import (
     MergeRule,
 )
 from proxy.dialog.encoding.record import end_all_legs
+from proxy.dialog.feature_state.bridge import STEP_CALLING_TARGET
 from proxy.dialog.legs.cseq_shift import continue_cseq_after_transfer, last_sent_cseq
 from proxy.dialog.legs.pending_byes import list_pending_byes, mark_bye_pending, pending_bye_flag
 from proxy.dialog.states import PING_END_REASONS, DialogState
@@ -234,15 +235,27 @@ def with_leg_progress(winner: bytes, loser: bytes) -> bytes:
 
 
 def _copy_missed_transfer(call: DialogView, other: DialogView) -> None:
-    """Take the loser's running transfer, if the winner has not seen it begin.
+    """Take the loser's running transfer, if the winner has not seen it begin, or has not seen its target answer.
 
     The rest of the winner stays, because its node may have moved the media.
     """
     is_missed = other.get(TRANSFER_COUNT_FIELD) > call.get(TRANSFER_COUNT_FIELD)
-    if is_missed and other.transfer_state and not call.transfer_state:
+    if (is_missed and other.transfer_state and not call.transfer_state) or _has_missed_target_answer(call, other):
         _copy_fields(call, other, MergeRule.WITH_TRANSFER)
         call.flags |= layout.FLAG_HAS_BRIDGE_STATE
         call.next_check_at = other.next_check_at
+
+
+def _has_missed_target_answer(call: DialogView, other: DialogView) -> bool:
+    """Return True if both copies have the same transfer, and only `other` knows that its target has answered."""
+    try:
+        transfer, other_transfer = call.transfer, other.transfer
+    except CorruptRecord:  # a peer's record must not stop the replication
+        return False
+    if transfer is None or other_transfer is None or transfer.target_call_key != other_transfer.target_call_key:
+        return False
+    is_calling = transfer.step == STEP_CALLING_TARGET and not transfer.target_call_callee_tag
+    return is_calling and bool(other_transfer.target_call_callee_tag)
 
 
 def _apply_bridge_to_cseqs(outdated: DialogView, bridged: DialogView) -> None:
