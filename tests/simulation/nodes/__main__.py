@@ -62,6 +62,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
+    parser.add_argument("--no-moves", action="store_true", help="the control: calls stay on a relay that has failed")
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
     parser.add_argument("--full", action="store_true", help="with --trace: whole messages")
     parser.add_argument("--verbose", action="store_true", help="also list the excused violations")
@@ -93,6 +94,7 @@ def main() -> int:
         for seed in (seed for seeds in options.seeds for seed in seeds):
             scenario = Scenario.from_seed(seed, faults)
             scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden, habits=options.habits)
+            scenario = replace(scenario, moves_calls=not options.no_moves)
             if options.layout:
                 scenario = replace(scenario, is_anycast=options.layout == "anycast")
             if options.short:

@@ -66,6 +66,9 @@ class Network:
         self.unanchored: list[tuple[Call | None, str]] = []  # the messages that show one party the address of another
         self._ended_sessions: set[tuple[UserAgent, bytes]] = set()
         self.visits: dict[Call, list[tuple[float, int]]] = defaultdict(list)  # time and node, or 0 if it was lost
+        # from a copy of a party's re-INVITE that no node could serve, until the party has retransmitted it
+        self.reinvite_waits: dict[Call | None, list[tuple[float, float]]] = defaultdict(list)
+        self._unserved_reinvites: dict[bytes, float] = {}
         self.lines: list[tuple[Call | None, str, bytes]] | None = [] if is_tracing else None
         self._rtp_sockets: dict[Address, RtpSocket] = {}
         self._rtp_ports = count(20_000, 2)
@@ -193,7 +196,9 @@ class Network:
     def _on_new_agent(self, agent: UserAgent) -> None:
         agent.audio_streams = self._audio
         if self._audio is not None:
-            self.checkers[agent] = DialogChecker(), OfferAnswerChecker()
+            dialog_checker = DialogChecker()
+            dialog_checker.may_renumber_byes = True
+            self.checkers[agent] = dialog_checker, OfferAnswerChecker()
 
     def _check(self, agent: UserAgent, data: bytes, is_sent: bool) -> None:
         if agent not in self.checkers:
@@ -224,8 +229,17 @@ class Network:
         node = self.random.choice(self.routes)
         arrives = node.has_address and node.tables is not None and self._passes(self.public_links[node.number].incoming)
         self._record_datagram(node, agent, "sends", data, arrives)
+        if data.startswith(b"INVITE ") and parse(data).to_tag:
+            self._record_reinvite(agent, data, arrives and node.is_acting and self.is_reachable(node))
         if arrives:
             node.receive_datagram(to_sockaddr(agent.address), data)
+
+    def _record_reinvite(self, agent: UserAgent, data: bytes, is_served: bool) -> None:
+        now = self.scheduler.now
+        if unserved_at := self._unserved_reinvites.pop(data, 0.0):
+            self.reinvite_waits[self.traffic.find_call_of_message(agent, data)].append((unserved_at, now))
+        if not is_served:
+            self._unserved_reinvites[data] = now
 
     def _deliver_to_agent(self, agent: UserAgent, data: bytes) -> None:
         self._check(agent, data, is_sent=False)

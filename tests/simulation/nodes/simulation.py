@@ -34,7 +34,7 @@ from loadtests.reliability.ledger.violations import (
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults, Steps
 from tests.simulation.nodes.link_faults import LINK_FAULTS, MAX_SILENCE_S, run_link_fault
-from tests.simulation.nodes.network import Network
+from tests.simulation.nodes.network import LATENCY_S, Network
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.cluster.simulated_machine import Machine
 from tests.support.cluster.simulated_node import MAX_REPLICATION_DELAY_S, SimulatedNode
@@ -46,6 +46,7 @@ SETTLE_S: Final = 8.0  # the nodes must be idle for this long, so that every CDR
 LATE_CDR_S: Final = 45.0  # a CDR waits while the server's BYE has no response
 MAX_WAIT_S: Final = 150.0  # after the last fault
 LOST_CANCEL_S: Final = 180.0  # Timer C ends a call whose CANCEL or final response an outage has swallowed
+ROUND_TRIPS_S: Final = 5 * LATENCY_S  # until both SDPs of a re-INVITE have passed the relay
 UNREPLICATED_S: Final = 2 * MAX_REPLICATION_DELAY_S
 
 
@@ -63,6 +64,7 @@ class Scenario:
     has_witness: bool = False
     router_probes: tuple[str, ...] = ()  # those to which the router responds
     has_audio: bool = False
+    moves_calls: bool = True
     habits: tuple[Habit, ...] = ()  # of the callers, in turn
 
     @classmethod
@@ -124,7 +126,7 @@ class Simulation:
             if scenario.has_witness and not scenario.is_anycast:
                 settings["cluster"]["witness"] = "redis://192.0.2.3"
             if scenario.has_audio:
-                settings["media"] = {"rtpengine": ["127.0.0.1:2223"]}
+                settings["media"] = {"rtpengine": ["127.0.0.1:2223"], "move_calls": scenario.moves_calls}
             network.add_node(SimulatedNode(number, home, network, settings, node_policy))
         for node in network.nodes if scenario.has_service else ():
             node.decks = network.traffic.decks = DECKS
@@ -214,6 +216,7 @@ class Simulation:
             excuse_lost_messages(self._was_signalling_in_outage),
             Excuse("relay stall", frozenset({Kind.FAILED, Kind.NOT_ANCHORED}), self._has_sent_sdp_during_stall),
             Excuse("answer during a relay stall", frozenset({Kind.SILENT}), self._is_silent_only_until_relay_has_sdp),
+            Excuse("lost re-INVITE", frozenset({Kind.SILENT}), self._is_silent_only_until_retransmission),
         ]
 
     def _trace_cdrs(self) -> None:
@@ -242,7 +245,7 @@ class Simulation:
         caller, target = call.caller, call.transfer_target_call
         periods = [(call.began_at, caller.final_response_at if caller else call.began_at)]
         periods += [(call.transferred_at, leg.ended_at) for leg in (target.callees if target else ())]
-        periods += [(call.transferred_at, call.transferred_at), (call.held_at, call.held_at)]
+        periods += [(call.transferred_at, call.transferred_at), (call.held_at, call.held_at + ROUND_TRIPS_S)]
         return any(first <= end and start <= last for start, end in self.faults.relay_stalls for first, last in periods)
 
     def _is_silent_only_until_relay_has_sdp(self, call: Call) -> bool:
@@ -251,6 +254,18 @@ class Simulation:
         parts = filter(None, (call, call.transfer_target_call))
         silence_s = max(audit.measure_silence_s(part, recoveries) for part in parts)
         return self._has_sent_sdp_during_stall(call) and silence_s <= audit.MAX_OTHER_SILENCE_S
+
+    def _is_silent_only_until_retransmission(self, call: Call) -> bool:
+        """Return True if a call had audio as soon as a party had retransmitted a re-INVITE that an outage swallowed.
+
+        Until its own offer is answered, the party keeps sending to the old relay, and must reject any other offer with
+        491 (RFC 3261 §14.2, RFC 3311 §5.2). No node can answer an offer that it has not received.
+        """
+        parts = [*filter(None, (call, call.transfer_target_call))]
+        waits = [wait for part in parts for wait in self.network.reinvite_waits[part]]
+        recoveries = [*self.faults.media_recoveries, *self.faults.outages, *waits]
+        silence_s = max(audit.measure_silence_s(part, recoveries) for part in parts)
+        return bool(waits) and silence_s <= audit.MAX_OTHER_SILENCE_S
 
     def _alternated_in_split_brain(self, call: Call) -> bool:
         """Return True if both nodes handled the call while they could not reach each other."""

@@ -86,11 +86,28 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "6000250 7000948 7001197",  # in a split, the node without the record forwards the first 2xx of a hidden call
         "76851080162 --corrupt",  # the new holder repeats a transfer whose call has ended on the other node
         "9100406 9100944",  # a carrier's only 180 is lost in a restart or a split, so its spare gets the call
+        "311064 361739 361302 7000138 7000300 9000638 --faults=links",  # a handover over a lossy link
+        "9100670 --faults=links",  # a lossy standby is not better connected
+        "360727 8000102 --faults=links",  # the switch returns during the standby's trial
+        "350244 351723 7000880",  # the replaced holder keeps the virtual IP
+        "9000380",  # a call began to ring while the clock was wrong
+        "340232 360542 361324 900014 9000656 9100221 9100465 7000291 --faults=links",  # a party's re-INVITE is lost
+        "121397871015 121397871062 --corrupt --faults=links",
+        "9001007 --faults=links",  # the carrier takes that re-INVITE for a retransmission
+        "7000687 --faults=links",  # both nodes forward one BYE
+        "14 43 --faults=active-lossy --kinds=local",  # the new holder lacks the CSeq of a ping
+        "9100972 9101101 9000793 --faults=relays",  # the relay stalls or restarts in the midst of a re-INVITE
+        "7001062",  # an anycast split heals while a transfer's target answers
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):
     result = simulate(*arguments.split())
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_lost_reinvite_excuses_no_silence_after_its_retransmission(simulate):
+    before = "from proxy.features.media_moves import audio_check; audio_check._choose_remedy = lambda *_: None"
+    assert ": silent" in simulate("9001007", "--faults=links", before=before).stdout
 
 
 def test_bye_is_repeated_for_a_call_that_the_new_holder_has_changed_after_its_end(simulate):
