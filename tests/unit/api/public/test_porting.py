@@ -181,6 +181,7 @@ BEHAVIOURS = {
     "request.uri.transport": ("pass", "NEW", "tcp"),
     "request.description": ("pass", "NEW.codecs", []),
     'result.first["n"] == b"1"': ("result = await request.sql_query('SELECT 1 AS n')", "NEW", True),
+    'result.first["flag"] == b"1"': ("result = await request.sql_query('SELECT :x AS flag', x='1')", "NEW", True),
 }
 NEW_BY_OLD = {old: new[0] for (old,), new in DIFFERENCES if new}
 
