@@ -76,7 +76,7 @@ PLAIN_ATTEMPTS = ATTEMPTS | {
 }
 
 
-@pytest.mark.parametrize("layout", [LAYOUTS[0], *(pytest.param(x, marks=pytest.mark.slow) for x in LAYOUTS[1:])])
+@pytest.mark.parametrize("layout", [x if x == "tls" else pytest.param(x, marks=pytest.mark.slow) for x in LAYOUTS])
 def test_server_denies_what_the_table_denies(tmp_path, layout):
     provider, is_main = Provider(tmp_path, OPEN_POLICY, layout), IS_FULL_SIZE or layout == "udp"
     assert [*find_breaches(provider, ATTEMPTS if is_main else PLAIN_ATTEMPTS, has_all_pairs=is_main)] == []
