@@ -222,7 +222,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def config(config: Config, clock: None, title: str) -> Config:
+def config(config: Config, clock: None, title: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Config:
+    monkeypatch.chdir(tmp_path)  # the databases have relative paths
     sections = {name: getattr(config, name).model_dump() for name in ("node", "location")}
     settings = tomllib.loads(SETTINGS) if "nothing" not in title else {}
     settings |= tomllib.loads(FROM_ROWS) if "rows" in title else {}
