@@ -54,6 +54,13 @@ KNOWN_FAILURES = (
         control="--no-moves",
     ),
     KnownFailure(
+        {127: 1},
+        "nodes --faults=active-lossy,switch-reboot --kinds=local",
+        "not anchored",
+        "a re-INVITE's 200 that is retransmitted after the call's record has gone keeps its sender's media address",
+        control="--no-moves",
+    ),
+    KnownFailure(
         {9001074: 1},
         "nodes",
         "answered by box",

@@ -88,6 +88,8 @@ def main() -> int:
     name = "nodes --corrupt" if options.corrupt else "nodes"
     if options.faults is not None:
         name += f" --faults={options.faults}"
+    if options.kinds != tuple(CALL_SCENARIOS):
+        name += f" --kinds={','.join(options.kinds)}"
     totals: Counter[str] = Counter()
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():
