@@ -9,7 +9,7 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import cycle
@@ -36,8 +36,21 @@ from workers.storage.user_scanner import Revocation, UserChanges, UserTableScann
 
 _MIN_SCAN_INTERVAL_S: Final = 1.0
 _INTERVAL_TO_DURATION_RATIO: Final = 20  # limits the load on this process and on the database
+_COMPARED_SCAN_COUNT: Final = 5
 _RECORDS_PER_STEP: Final = 500
 _WORKER_CLOCK_LAG_MS: Final = 5  # a worker reads its clock shortly before it takes a result from its inbox
+
+
+class ScanPace:
+    """Spaces the scans out while they are expensive. A few slow ones may be due to an import or to a busy machine."""
+
+    def __init__(self) -> None:
+        self._durations_s = deque([0.0], _COMPARED_SCAN_COUNT)
+
+    def on_scan_done(self, duration_s: float) -> float:
+        """Return the seconds until the next scan."""
+        self._durations_s.append(duration_s)
+        return max(_MIN_SCAN_INTERVAL_S, _INTERVAL_TO_DURATION_RATIO * min(self._durations_s))
 
 
 class UserWatch:
@@ -72,17 +85,14 @@ class UserWatch:
             started_at = time.monotonic()
             try:
                 with engine.connect() as connection:
-                    previous_s = 0.0
+                    pace = ScanPace()
                     while True:
                         started_at = time.monotonic()
                         with connection.begin():
                             changes = scanner.scan(connection, started_at)
                             if any(changes):  # before the commit, which fails if the comparison has taken long
                                 self._results.put(changes)
-                        # The shorter of two scans counts, because one may have found an import.
-                        duration_s = time.monotonic() - started_at
-                        time.sleep(max(_MIN_SCAN_INTERVAL_S, _INTERVAL_TO_DURATION_RATIO * min(previous_s, duration_s)))
-                        previous_s = duration_s
+                        time.sleep(pace.on_scan_done(time.monotonic() - started_at))
             except Exception as error:  # noqa: BLE001 - nothing would restart this thread
                 # The main loop reports outages and missing tables.
                 if not isinstance(error, SQLAlchemyError) and repr(error) != logged_error:
