@@ -228,7 +228,8 @@ def test_erasure_says_what_remains(site, staff):
     assert site.register(f"+13125550160@{HOME}", password) == 200
     wait_for(lambda: "registered from" in staff.get(url).text)
     page = staff.submit(url, f"{url}/remove", erase="on")
-    assert "3125550160" not in staff.get("/").text + staff.get("/phones").text
+    # The removal's own event reaches the history after the command, and is then erased too.
+    wait_for(lambda: "3125550160" not in staff.get("/").text + staff.get("/phones").text)
     assert re.search("history is erased.*CDRs remain", page.text)
     assert "Gone for good" not in staff.get("/changes").text
     assert "registered from" not in staff.find("+13125550160").text

@@ -8,7 +8,7 @@ from typing import Final
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.history_erasure import erase_account
 
-_REPEAT_DELAYS_S: Final = (3, 20, 60, 600, 3_600, 10_800, 28_800)  # each after the one before; 12 hours in all
+_REPEAT_DELAYS_S: Final = (0, 3, 20, 60, 600, 3_600, 10_800, 28_800)  # each after the one before; 12 hours in all
 _MAX_PENDING_ERASURES: Final = 10_000
 
 

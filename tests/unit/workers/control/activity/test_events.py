@@ -122,6 +122,13 @@ def test_erasure_covers_queues_traces_and_late_events_but_not_the_next_owner(con
     assert list_ids(context, ANN) == [99_999]
 
 
+def test_event_that_was_queued_before_an_erasure_is_erased_in_the_tick_that_stores_it(context, writer):
+    context.log.add_to_event_history(call(1))
+    assert CommandRegistry(context).call("history_erase", [ANN]) == {"events": 0}
+    writer.tick(1.0, NOW_MS)
+    assert list_ids(context, ANN) == []
+
+
 @pytest.mark.parametrize("account", ["", " ", "@", "100@", "a b@c", "x" * 200])
 def test_erasure_rejects_what_is_no_account(context, account):
     with pytest.raises(CommandError, match="user@domain"):
