@@ -45,7 +45,7 @@ _SCHEMATHESIS_SETTINGS: Final = """
 [checks.positive_data_acceptance]
 expected-statuses = ["2xx", "404", "409", "412", "422"]
 [checks.negative_data_rejection]
-expected-statuses = ["400", "401", "404", "405", "413", "422"]
+expected-statuses = ["400", "401", "404", "405", "413", "422", "431"]
 """
 
 

@@ -16,7 +16,7 @@ from workers.control.api.responses import JSON_CONTENT_TYPE, PENDING_HEADER, PRO
 from workers.control.operations.parameters import DEFAULT_PAGE_SIZE, MAX_CURSOR_CHARS, MAX_PAGE_SIZE
 from workers.control.operations.results import Download, Result
 from workers.control.operations.setting_schemas import JsonSchema
-from workers.control.web.exchange import MAX_BODY_BYTES, MAX_UPLOAD_BYTES
+from workers.control.web.exchange import MAX_BODY_BYTES, MAX_HEADER_BYTES, MAX_UPLOAD_BYTES
 from workers.provisioning.models import DomainId, StoredUserId, User
 from workers.provisioning.resources import ApiResource
 from workers.provisioning.user_stores import DIGEST_ALGORITHM_BY_COLUMN
@@ -36,6 +36,7 @@ ERROR_DESCRIPTIONS: Final = {
     413: f"The body exceeds {MAX_BODY_BYTES:,} bytes, or a file {MAX_UPLOAD_BYTES:,} bytes.",
     422: "A field or parameter is invalid.",
     429: "Too many requests are in progress, or too many had a wrong token.",
+    431: f"The URL and the headers exceed {MAX_HEADER_BYTES:,} bytes. This response has no body.",
     503: "A database or the server is unavailable. Repeat the request.",
 }
 _COMMON_ERROR_STATUSES: Final = (401, 403, 409, 422, 429, 503)
@@ -269,6 +270,7 @@ def _build_operation(tag: str, operation_id: str, success_responses: dict[int, J
         status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_CONTENT_TYPE)
         for status in (*_COMMON_ERROR_STATUSES, *errors)
     }
+    failures[431] = {"description": ERROR_DESCRIPTIONS[431]}
     return {
         "operationId": operation_id,
         "summary": operation_id.replace("_", " ").capitalize(),

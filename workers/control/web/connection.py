@@ -12,9 +12,8 @@ from typing import Final
 
 from aiohttp import web
 
-from workers.control.web.exchange import WebResponse
+from workers.control.web.exchange import MAX_HEADER_BYTES, WebResponse
 
-MAX_HEADER_BYTES: Final = 16_384  # the request line and all headers
 _DISCARD_BODY_TIMEOUT_S: Final = 2.0  # time allowed for sending the rest of a rejected request
 _WRITE_BYTES: Final = 1 << 20
 _END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")

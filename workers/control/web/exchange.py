@@ -10,6 +10,7 @@ from workers.control.operators import Operator
 
 API_PATH: Final = "/api/v1"
 LOGIN_PATH: Final = "/login"
+MAX_HEADER_BYTES: Final = 16_384  # the request line and all headers
 MAX_BODY_BYTES: Final = 1 << 20
 MAX_UPLOAD_BYTES: Final = 32 << 20  # for the paths that take a file
 READ_METHODS: Final = ("GET", "HEAD")

@@ -25,8 +25,7 @@ from workers.control.connections import BufferedSocketStream
 from workers.control.metrics import MetricsEndpoint
 from workers.control.web import authentication, incoming
 from workers.control.web import endpoint as http_endpoint
-from workers.control.web.connection import MAX_HEADER_BYTES
-from workers.control.web.exchange import MAX_BODY_BYTES
+from workers.control.web.exchange import MAX_BODY_BYTES, MAX_HEADER_BYTES
 from workers.control.web.management import ManagementEndpoint
 from workers.settings.control import ControlSettings
 from workers.settings.value_types import Endpoint
