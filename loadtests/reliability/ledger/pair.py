@@ -83,8 +83,7 @@ class HighAvailabilityNode(Sipherd):
         if self.source_root == PROJECT_ROOT:
             create_tables(self.database_url)
         else:  # an older version has its own schema
-            command = [sys.executable, "-m", "sipherd", "db", "create", "-c", str(self.config_path)]
-            subprocess.run(command, cwd=self.source_root, stdout=subprocess.DEVNULL, check=True)
+            self.run_command("db", "create", "-c", str(self.config_path)).check_returncode()
 
     def import_rates(self, carrier: str, text: str) -> None:
         """Store a carrier's rate deck in the node's database."""
