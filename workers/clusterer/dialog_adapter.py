@@ -109,7 +109,14 @@ class DialogReplicationAdapter(TableReplicationAdapter):
         self._leave_profiles(
             old_memberships if is_done else new_memberships, new_memberships if is_done else old_memberships, now
         )
+        if is_done and old_memberships and read_dialog_id(previous_record) != read_dialog_id(merged_record):
+            self._count_moved_copy(_build_aside_key(key, previous_record), now)
         return is_done
+
+    def _count_moved_copy(self, aside_key: bytes, now: int) -> None:
+        """Keep a displaced call in its profiles if the copy that its own node has moved aside arrived first."""
+        memberships = self._profile_memberships(self.table.read(aside_key) or _EMPTY_RECORD)
+        self._join_profiles(memberships, [], self.table.hash_key(aside_key), now)
 
     def _is_own_call_displaced(self, previous: bytes, merged: bytes) -> bool:
         if read_creator_node(previous) != self._node or read_creator_node(merged) == self._node:
@@ -121,7 +128,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
 
         Its old key is freed without a tombstone, because the peer's record replaces that copy on every node.
         """
-        new_key = key + b"\0" + format_dialog_id(record)
+        new_key = _build_aside_key(key, record)
         gauge_increment = packed_early_and_active_count(read_state(record))
         is_copied = self.table.commit(new_key, 0, record, read_next_check_s(record), gauge_increment)
         if self.table.commit(key, cas_token, None, 0, 0):
@@ -182,6 +189,11 @@ class DialogReplicationAdapter(TableReplicationAdapter):
                     self._profiles.remove_dialog(old_membership[0], old_membership[1], now)
             except ShmError:  # the profile sweep removes it later
                 self._counters.add(LOCK_TIMEOUTS, 1)
+
+
+def _build_aside_key(key: bytes, record: bytes) -> bytes:
+    """Return the key to which a call moves when another call with the same identifiers displaces it."""
+    return key + b"\0" + format_dialog_id(record)
 
 
 def _profile_membership_key(payload: bytes) -> bytes:

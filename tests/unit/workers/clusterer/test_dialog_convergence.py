@@ -116,6 +116,7 @@ class Calls:
 @settings(max_examples=sized(60, full=150), deadline=None, derandomize=True)
 @given(st.integers(0, len(OPENING_STEPS)), STEPS)
 @example(8, [("bye", 1, 0), ("sweep", 0, 0)])  # a party's BYE on one node, dlg_end_dlg on another
+@example(3, [("invite", 2, 0)])  # a node gets the moved copy of a call before the call that displaces it
 def test_all_nodes_converge_on_same_dialogs(opening_length, steps):
     with tempfile.TemporaryDirectory() as directory:
         calls = Calls(Path(directory))
