@@ -55,6 +55,7 @@ def build_workbook(**rows_by_sheet: Sequence[Sequence[object]]) -> bytes:
     """Return an XLSX file. A cell that is None is merged with the one above it."""
     output = io.BytesIO()
     with xlsxwriter.Workbook(output, {"in_memory": True, "default_date_format": "dd/mm/yyyy"}) as workbook:
+        workbook.set_properties({"created": datetime(2027, 1, 1, tzinfo=UTC)})  # test IDs contain the file's size
         for name, rows in rows_by_sheet.items():
             sheet = workbook.add_worksheet(name)
             for y, row in enumerate(rows):
