@@ -149,7 +149,7 @@ def test_users_and_outside_numbers_are_known_during_an_outage_and_a_restart(site
     site.run("user", "add-number", ALICE, NUMBER)
     site.start()
     assert ask(site.node, "*4") == ALICE + ' {"channels":4}'
-    site.run("user", "set", ALICE, "channels=4")  # any change drops the cached credentials
+    site.run("user", "set", ALICE, "channels=4")  # the scan may find it just before the outage
     mariadb.stop()
     for _ in range(2):
         assert (ask(site.node, NUMBER), ask(site.node, "+12125550100")) == (ALICE + ' {"channels":4}', "404")

@@ -73,6 +73,7 @@ class DirectoryLoader:
         self._credential_reads = credential_reads
         self._process_context, self._databases = process_context, databases
         self._changed: set[UserAddress] = set()
+        self._maybe_revoked: set[UserAddress] = set()  # those of them whose password may have changed
         self._full_read: Iterator[None] | None = None
         self._confirmed: set[int] | None = None  # during a full read: the hashes of the keys and domains that exist
         self._overflowed_kinds: set[bytes] = set()  # since the start of the last full read
@@ -90,12 +91,22 @@ class DirectoryLoader:
         else:
             self.restart_full_read()
 
-    def mark_changed(self, addresses: Iterable[UserAddress]) -> None:
-        """Mark users or aliases to be read again by the next `apply_changes`."""
-        self._changed.update(addresses)
+    def mark_changed(self, addresses: Iterable[UserAddress], has_same_password: bool = False) -> None:
+        """Mark users or aliases to be read again by the next `apply_changes`.
+
+        If the database fails before that, the users lose their credentials, unless `has_same_password` is set.
+        """
+        marked = set(addresses)
+        self._changed |= marked
+        if not has_same_password:
+            self._maybe_revoked |= marked
         if len(self._changed) > _MAX_CHANGED_NAMES:
-            self._changed.clear()
+            self._clear_marks()
             self.restart_full_read()
+
+    def _clear_marks(self) -> None:
+        self._changed.clear()
+        self._maybe_revoked.clear()
 
     def restart_full_read(self) -> None:
         """Read the tables again from their first rows."""
@@ -117,7 +128,7 @@ class DirectoryLoader:
                     self._read_addresses(records, chunk)
                 if self._trunks is not None and self._reserve_disk_space():
                     self._trunks.read_changed(chunk)
-            self._changed.clear()
+            self._clear_marks()
         except (DatabaseUnavailable, SqlStatementRejected) as error:
             self._on_failure(error)
             self._drop_changed_credentials()
@@ -125,9 +136,9 @@ class DirectoryLoader:
         publish_health_value(indicators, DIRECTORY_BACKLOG_KEY, len(self._changed))
 
     def _drop_changed_credentials(self) -> None:
-        """Keep an outage from prolonging a password that is known to have changed."""
+        """Keep an outage from prolonging a password that may have changed."""
         if (records := self._open_if_in_use()) is not None:
-            for name, domain in self._changed:
+            for name, domain in self._maybe_revoked:
                 _write(records, records.build_key(CREDENTIALS_RECORD, name, read_domain(domain)), None)
 
     def tick(self, now: float) -> bool:

@@ -94,7 +94,7 @@ class SettingsWriter:
             self._process_context.log.audit(
                 operator=POLICY_AUTHOR.name, interface=POLICY_AUTHOR.interface, action=action, result="OK", **parameters
             )
-        self._loader.mark_changed([(name, domain)])
+        self._loader.mark_changed([(name, domain)], has_same_password=True)
         self._loader.apply_changes()
         change = _StoredChange(query, (name, domain), settings, time.monotonic() + _PEER_WAIT_S, threading.Event())
         if self._process_context.clusterer_mailbox is None:

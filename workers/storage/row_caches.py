@@ -47,7 +47,7 @@ class RowCacheInvalidator:
         self._directory_loader = directory_loader
         self._process_context, self._gateway_loader = process_context, gateway_loader
 
-    def on_rows_changed(self, changes: ChangedKeysByTable) -> None:
+    def on_rows_changed(self, changes: ChangedKeysByTable, has_same_passwords: bool = False) -> None:
         """Reload or invalidate this node's cached copies of the database rows that have changed."""
         for name in CACHED_TABLE_ID_BY_NAME.keys() & changes.keys():
             # any active worker will do
@@ -65,13 +65,13 @@ class RowCacheInvalidator:
             self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
         self._directory_loader.mark_changed((TENANT_NAME, key[-1]) for key in changes.get(TENANTS_TABLE, ()) if key)
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
-            self._invalidate_users(changes)
+            self._invalidate_users(changes, has_same_passwords)
 
     def reload_directory(self) -> None:
         """Read all tenants, users and aliases again. No cached credential is dropped."""
         self._directory_loader.restart_full_read()
 
-    def _invalidate_users(self, changes: ChangedKeysByTable) -> None:
+    def _invalidate_users(self, changes: ChangedKeysByTable, has_same_passwords: bool) -> None:
         tables = self._process_context.tables.access_control_tables
         if tables is None:
             return
@@ -88,7 +88,7 @@ class RowCacheInvalidator:
             self._directory_loader.restart_full_read()
             return
         keys = (*changes.get("subscriber", ()), *changes.get("dbaliases", ()))
-        self._directory_loader.mark_changed((name, domain) for name, domain in keys)
+        self._directory_loader.mark_changed([(name, domain) for name, domain in keys], has_same_passwords)
         for key in self._cache_keys(changes):
             user_cache.invalidate(key)
 

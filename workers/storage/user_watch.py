@@ -113,9 +113,11 @@ class UserWatch:
         """Refresh the caches and then remove bindings, so that an old password cannot register again."""
         if changes.has_new_table:
             self._caches.reload_directory()
+        revoked = {each.user for each in changes.revocations}
         for table, keys in changes.keys_by_table.items():
             for chunk in split_into_write_chunks(keys, _RECORDS_PER_STEP):
-                self._caches.on_rows_changed({table: [*chunk]})
+                has_same_passwords = revoked.isdisjoint(map(tuple, chunk))
+                self._caches.on_rows_changed({table: [*chunk]}, has_same_passwords)
                 yield True
         for revocations in split_into_write_chunks(changes.revocations, _RECORDS_PER_STEP):
             self._revoke(revocations)

@@ -8,6 +8,7 @@ import sqlite3
 import time
 from collections import deque
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,6 +26,9 @@ from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
 from workers.storage.directory_writes import try_write_record
+from workers.storage.row_caches import RowCacheInvalidator
+from workers.storage.user_scanner import Revocation, UserChanges
+from workers.storage.user_watch import UserWatch
 from workers.tables.users import release_disk_space
 
 ADDRESSES = [(name, domain) for name in ("100", "bob", "Bob", "+49301", "+49302", "4930333") for domain in "abc"]
@@ -161,6 +165,19 @@ def test_outage_keeps_the_records_for_a_week_and_loses_no_change(node, monkeypat
     assert node.get("alice", age_s=604_801) == "unknown"
     node.loader.apply_changes()
     assert node.get("alice") == "new"
+
+
+@pytest.mark.parametrize("auth", [{"enabled": True}])
+@pytest.mark.parametrize("is_revoked", [False, True], ids=["setting", "password"])
+def test_outage_just_after_a_scan_drops_only_revoked_credentials(node, monkeypatch, is_revoked):
+    node.execute("INSERT INTO subscriber (username, domain, ha1) VALUES ('alice', 'a', ?)", "0" * 32)
+    node.run()
+    watch = UserWatch(node.context, RowCacheInvalidator(node.context, None, node.loader), [], Mock())
+    revocations = [Revocation(("alice", "a"), [], None)] if is_revoked else []
+    monkeypatch.setattr(node.databases, "fetch_driver_rows", Mock(side_effect=DatabaseUnavailable))
+    assert all(watch.apply(UserChanges({"subscriber": [["alice", "a"]]}, revocations)))
+    node.run(1)
+    assert (read_directory_result(node.records, SubscriberQuery(b"alice", b"a", b"a")) is None) == is_revoked
 
 
 def test_long_import_does_not_block_the_loader(node):

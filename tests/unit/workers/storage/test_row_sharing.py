@@ -13,6 +13,7 @@ from itertools import chain, pairwise, permutations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -399,7 +400,7 @@ def test_changed_rows_trigger_reload_in_their_readers(context):
     readers = RowCacheInvalidator(
         context,
         SimpleNamespace(on_reload_requested=reloads.append),
-        SimpleNamespace(mark_changed=list, restart_full_read=list),
+        Mock(),
     )  # type: ignore[arg-type]
     context.tables.worker_by_call_id_shard.distribute_shards([1])
     readers.on_rows_changed({"domain": [["new.example"]], "address": [["1"]], "rtpengine": [["1"]]})
@@ -437,7 +438,7 @@ def test_changed_subscriber_row_invalidates_cache(context, more, is_kept):
     readers = RowCacheInvalidator(
         context,
         SimpleNamespace(on_reload_requested=lambda _: None),
-        SimpleNamespace(mark_changed=list, restart_full_read=list),
+        Mock(),
     )  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, is_kept]
@@ -451,9 +452,7 @@ def test_changed_alias_or_uri_row_invalidates_cache(context, table, kind):
         user_cache.store_result(key, RESULT_FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
-    RowCacheInvalidator(context, None, SimpleNamespace(mark_changed=list, restart_full_read=list)).on_rows_changed(
-        changes
-    )  # type: ignore[arg-type]
+    RowCacheInvalidator(context, None, Mock()).on_rows_changed(changes)  # type: ignore[arg-type]
     assert [user_cache.is_fresh(user_cache.get_result(key), now) for key in keys] == [False, True]
 
 
