@@ -214,6 +214,12 @@ def test_call_through_the_home_of_its_callee_stays_with_the_node_that_tracks_it(
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_bye_that_is_retransmitted_to_any_node_passes_while_a_third_is_down(simulate):
+    layout = "--layouts=anycast", "--nodes=3", "--routing=random", "--faults=power cut"
+    result = simulate("--quick", *layout, "--scenarios=pending-bye", "--repeat=100", "--seed=1", module="layouts")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_restarted_home_of_a_callee_does_not_take_over_its_ringing_calls(simulate):
     cases = "--scenarios", "302", "late-ringing", "--faults=restart"
     result = simulate("--quick", "--layouts=own-addresses", *cases, module="layouts")

@@ -68,7 +68,11 @@ class ByeTracker:
         self._pending_byes[dialog.key] = self.worker.now
 
     def replicate_pending_bye(self, dialog: Dialog, cseq: int) -> None:
-        """Store a forwarded BYE and its CSeq, because a peer that takes the call over would first move its media."""
+        """Store a forwarded BYE and its CSeq.
+
+        Otherwise a peer that takes the call over would first move its media, and an anycast node would take a
+        retransmission for a new BYE.
+        """
         if dialog.has_leg() and dialog.is_live and dialog.sender().is_confirmed:
             dialog.sender().update_or_retry(_note_pending_bye, cseq, self.worker.wall)
 
@@ -80,9 +84,9 @@ class ByeTracker:
     def has_pending_bye(self, dialog: Dialog) -> bool:
         """Return True if a party's BYE has been forwarded and has no final response yet.
 
-        This is tracked only for calls with keepalive pings, a session timer or a media relay, and only the last kind
-        is replicated. If a ping fails meanwhile, the BYE must still determine the call's end time and reason, and no
-        move may overtake it.
+        This is tracked only for calls with keepalive pings, a session timer or a media relay, and is replicated only
+        for the last kind and with anycast. If a ping fails meanwhile, the BYE must still determine the call's end time
+        and reason, and no move may overtake it.
         """
         received_at = self._pending_byes.get(dialog.key)
         timeout_s = self.worker.transaction_layer.transaction_timeout_s
