@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.dialog.billing.account cimport read_caller_account
 from proxy.dialog.billing.call_accounts cimport is_caller_withheld
-from proxy.dialog.billing.charge cimport Charge, find_answered_charge, read_duration_ms
+from proxy.dialog.billing.charge cimport Charge, find_priced_charge, read_duration_ms
 from proxy.dialog.billing.ended_call cimport read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rate cimport Rate
 from proxy.dialog.encoding.fields cimport read_optional_field_value

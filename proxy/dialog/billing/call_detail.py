@@ -15,7 +15,7 @@ from proxy.dialog.billing.answer_margin import MAX_ANSWER_MARGIN_MS
 from proxy.dialog.billing.call_accounts import is_caller_withheld
 from proxy.dialog.billing.call_end import FLAG_BY_END_BASIS
 from proxy.dialog.billing.cdr_fields import CallDetailRecord
-from proxy.dialog.billing.charge import PRICED_BY_DECK, UNPRICED, find_answered_charge, read_duration_ms
+from proxy.dialog.billing.charge import PRICED_BY_DECK, find_priced_charge, read_duration_ms
 from proxy.dialog.billing.ended_call import END_REASON_NAMES, read_failure_cause, read_hangup_reason
 from proxy.dialog.billing.rejection_sources import REMOTE_REJECTION_SOURCES
 from proxy.dialog.encoding.decoded import DialogRecord, decode_numbers, encode_dialog_record
@@ -326,8 +326,8 @@ def _add_invoice_fields_to_cdr(encoded_dialog: bytes) -> int:
 
 
 def _add_cost_to_cdr(encoded_dialog: bytes) -> int:
-    charge = find_answered_charge(encoded_dialog, False)
-    if charge is None or charge.price_source == UNPRICED:
+    charge = find_priced_charge(encoded_dialog)
+    if charge is None:
         return 0
     rate, duration_ms = charge.rate, read_duration_ms(encoded_dialog)
     _add_amount_to_cdr(b',"cost":"', rate.cost(duration_ms))

@@ -18,6 +18,8 @@ cdef class Charge:
 cpdef bint add_charge(DialogView call, bytes line) except -1
 @cython.locals(stored=bytes, gateway=bytes, number=bytes, line=bytes, charge=Charge, found=Charge, guess=Charge)
 cpdef Charge find_answered_charge(bytes record, bint may_guess)
+@cython.locals(charge=Charge)
+cpdef Charge find_priced_charge(bytes record)
 @cython.locals(answer="long long", end="long long")
 cpdef Py_ssize_t read_duration_ms(bytes record) except -1
 @cython.locals(charge=Charge)

@@ -111,8 +111,14 @@ def compute_cost(call: DialogView, charge: Charge) -> int:
 
 def read_cost(record: bytes) -> int:
     """Return the `cost` in the CDR of an ended call; `NO_COST` if it has none."""
+    charge = find_priced_charge(record)
+    return NO_COST if charge is None else charge.rate.cost(read_duration_ms(record))
+
+
+def find_priced_charge(record: bytes) -> Charge | None:
+    """Return the charge that determines an ended call's cost; None if the call has no price."""
     charge = find_answered_charge(record, False)
-    return NO_COST if charge is None or charge.price_source == UNPRICED else charge.rate.cost(read_duration_ms(record))
+    return None if charge is None or charge.price_source == UNPRICED else charge
 
 
 def read_duration_ms(record: bytes) -> int:
