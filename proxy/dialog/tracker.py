@@ -40,6 +40,7 @@ from proxy.dialog.encoding.layout import (
 from proxy.dialog.encoding.optional_fields import ANY_DIALOG_ID_FIELD, CLOCK_ADJUSTMENT_AT_CALL_START_FIELD
 from proxy.dialog.encoding.record import (
     dialog_key,
+    displaced_dialog_key,
     format_binary_dialog_id,
     format_dialog_id,
     is_record_well_formed,
@@ -140,7 +141,7 @@ class DialogTracker:
                 invite, did, payload, branch, socket, flags, lifetime, source, nat_address,
                 sharing_tag, optional_fields,
             )  # fmt: skip
-            record_key = key + b"\0" + format_dialog_id(record) if is_rekeyed else key
+            record_key = displaced_dialog_key(key, format_dialog_id(record)) if is_rekeyed else key
             cas_token = store.commit_record(record_key, cas_token, record)
             if cas_token > WRITE_FAILED_SENTINEL:
                 store.counters.add(CREATED_DIALOGS, 1)
@@ -168,7 +169,7 @@ class DialogTracker:
             invite, did, None, self._branch_hash(invite.branch, invite.request_uri), socket, flags, lifetime, source,
             nat_address, sharing_tag, optional_fields,
         )  # fmt: skip
-        key = dialog_key(invite.call_id, invite.from_tag) + b"\0" + format_dialog_id(record)
+        key = displaced_dialog_key(dialog_key(invite.call_id, invite.from_tag), format_dialog_id(record))
         cas_token = store.commit_record(key, 0, record)
         is_written = cas_token > WRITE_FAILED_SENTINEL
         store.counters.add(CREATED_DIALOGS if is_written else DIALOGS_NOT_CREATED_TABLE_FULL, 1)
@@ -222,7 +223,7 @@ class DialogTracker:
         key = dialog_key(message.call_id, message.from_tag)
         payload, cas_token = self.store.read_record(key)
         if dialog_id and (payload is None or format_dialog_id(payload) != dialog_id):
-            key = key + b"\0" + dialog_id
+            key = displaced_dialog_key(key, dialog_id)
             payload, cas_token = self.store.read_record(key)
         if payload is None or read_invite_cseq(payload) != message.cseq:
             return None
@@ -363,12 +364,12 @@ class DialogTracker:
         if dialog_id and (dialog is None or dialog.did != dialog_id):
             if dialog_id == PLACEHOLDER_DIALOG_ID:
                 return None
-            current, dialog = dialog, self.get_dialog(key + b"\0" + dialog_id)
+            current, dialog = dialog, self.get_dialog(displaced_dialog_key(key, dialog_id))
             if dialog is None and current is not None and current.get_optional_field(ANY_DIALOG_ID_FIELD):
                 dialog = current
         elif dialog_id and dialog is not None and self.store.rules.replicated and not dialog.find_party(callee_tag):
             # In a split cluster, two calls with repeated identifiers can get the same ID.
-            dialog = self.get_dialog(key + b"\0" + dialog_id) or dialog
+            dialog = self.get_dialog(displaced_dialog_key(key, dialog_id)) or dialog
         return dialog if dialog is not None and dialog.select_sender(callee_tag, from_caller) else None
 
     def _move_ended_dialog_to_new_key(self, key: bytes, encoded_dialog: bytes, cas_token: int) -> bool:
@@ -382,7 +383,8 @@ class DialogTracker:
         lost.
         """
         store = self.store
-        is_stored = store.commit_record(key + b"\0" + format_dialog_id(encoded_dialog), 0, encoded_dialog)
+        new_key = displaced_dialog_key(key, format_dialog_id(encoded_dialog))
+        is_stored = store.commit_record(new_key, 0, encoded_dialog)
         return is_stored != WRITE_FAILED_SENTINEL and store.remove_record(key, cas_token)
 
 
@@ -392,7 +394,7 @@ def _is_id_in_use(store: DialogStore, key: bytes, dialog_id: bytes) -> bool:
     record = store.read_record(key)[0]
     if record is not None and format_dialog_id(record) == did:
         return True
-    return store.table.read(key + b"\0" + did) is not None
+    return store.table.read(displaced_dialog_key(key, did)) is not None
 
 
 def _creation_time_for_replacement(old_record: bytes, dialog_id: bytes, now_ms: int) -> int:

@@ -22,6 +22,7 @@ from proxy.dialog.encoding.layout import (
     PROFILES_INDEX,
 )
 from proxy.dialog.encoding.record import (
+    displaced_dialog_key,
     format_dialog_id,
     is_record_well_formed,
     packed_early_and_active_count,
@@ -110,7 +111,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
             old_memberships if is_done else new_memberships, new_memberships if is_done else old_memberships, now
         )
         if is_done and old_memberships and read_dialog_id(previous_record) != read_dialog_id(merged_record):
-            self._count_moved_copy(_build_aside_key(key, previous_record), now)
+            self._count_moved_copy(displaced_dialog_key(key, format_dialog_id(previous_record)), now)
         return is_done
 
     def _count_moved_copy(self, aside_key: bytes, now: int) -> None:
@@ -128,7 +129,7 @@ class DialogReplicationAdapter(TableReplicationAdapter):
 
         Its old key is freed without a tombstone, because the peer's record replaces that copy on every node.
         """
-        new_key = _build_aside_key(key, record)
+        new_key = displaced_dialog_key(key, format_dialog_id(record))
         gauge_increment = packed_early_and_active_count(read_state(record))
         is_copied = self.table.commit(new_key, 0, record, read_next_check_s(record), gauge_increment)
         if self.table.commit(key, cas_token, None, 0, 0):
@@ -189,11 +190,6 @@ class DialogReplicationAdapter(TableReplicationAdapter):
                     self._profiles.remove_dialog(old_membership[0], old_membership[1], now)
             except ShmError:  # the profile sweep removes it later
                 self._counters.add(LOCK_TIMEOUTS, 1)
-
-
-def _build_aside_key(key: bytes, record: bytes) -> bytes:
-    """Return the key to which a call moves when another call with the same identifiers displaces it."""
-    return key + b"\0" + format_dialog_id(record)
 
 
 def _profile_membership_key(payload: bytes) -> bytes:

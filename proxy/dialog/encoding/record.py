@@ -81,6 +81,11 @@ def dialog_key(call_id: bytes, caller_tag: bytes) -> bytes:
     return _join_with_nul(call_id, caller_tag)
 
 
+def displaced_dialog_key(key: bytes, did: bytes) -> bytes:
+    """Return the key of the dialog with the ID `did` while another one with the same Call-ID and tag has `key`."""
+    return _join_with_nul(key, did)
+
+
 def packed_early_and_active_count(state: int) -> int:
     """Return the value that a dialog in `state` adds to the dialog table's combined counter of
     early and active dialogs.

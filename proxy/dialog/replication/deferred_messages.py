@@ -63,7 +63,13 @@ from proxy.dialog.encoding.optional_fields import (
     REJECTED_BY_FIELD,
     REJECTION_PHRASE_FIELD,
 )
-from proxy.dialog.encoding.record import copy_with_added_leg, dialog_key, find_leg_offset, format_dialog_id
+from proxy.dialog.encoding.record import (
+    copy_with_added_leg,
+    dialog_key,
+    displaced_dialog_key,
+    find_leg_offset,
+    format_dialog_id,
+)
 from proxy.dialog.encoding.record_checks import is_valid_dialog_key
 from proxy.dialog.legs.cseq_shift import set_initial_cseq_shift
 from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
@@ -264,7 +270,7 @@ def _find_call_of_message(
     and callee tags are swapped if the dialog matches only that way.
     """
     key = dialog_key(unmatched.call_id, unmatched.caller_tag)
-    candidates = [(key + b"\0" + unmatched.dialog_id, unmatched)] if unmatched.dialog_id else []
+    candidates = [(displaced_dialog_key(key, unmatched.dialog_id), unmatched)] if unmatched.dialog_id else []
     candidates.append((key, unmatched))
     if unmatched.dialog_event == DialogEvent.BYE and not unmatched.dialog_id:
         swapped = unmatched._replace(

@@ -16,7 +16,7 @@ from proxy.core.hooks import Feature
 from proxy.core.request import ServerRequest
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key, displaced_dialog_key
 from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
     TopologyHidingState,
@@ -49,7 +49,7 @@ def find_referenced_dialog(worker: WorkerContext, request: Message, dialog_id: b
         ).partition(b";")
         tags = [match[3] for match in DIALOG_TAG_PARAM_PATTERN.finditer(tag_params)]
         for tag in tags:
-            for key in (dialog_key(call_id, tag), dialog_key(call_id, tag) + b"\0" + dialog_id):
+            for key in (dialog_key(call_id, tag), displaced_dialog_key(dialog_key(call_id, tag), dialog_id)):
                 dialog = worker.dialog_tracker.get_dialog(key)
                 if dialog is None or dialog.did != dialog_id:
                     continue

@@ -21,7 +21,7 @@ from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.encoding import layout
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD
-from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key, displaced_dialog_key
 from proxy.dialog.legs.nat import nat_address_for_contact
 from proxy.dialog.legs.pending_byes import mark_bye_pending
 from proxy.dialog.legs.route_set import extract_route_set_to_callee, remote_target
@@ -152,7 +152,7 @@ class LateAnswers:
         return next(((tag, payer) for branch, tag, payer in answers if branch == via_branch), (b"", b""))
 
     def _load_call(self, attempt: Attempt) -> Dialog | None:
-        for key in (attempt.key, attempt.key + b"\0" + attempt.dialog_id):
+        for key in (attempt.key, displaced_dialog_key(attempt.key, attempt.dialog_id)):
             dialog = self._tracker.get_dialog(key)
             if dialog is not None and dialog.did == attempt.dialog_id:
                 return dialog
@@ -308,7 +308,7 @@ class LateAnswers:
             **{name: getattr(call, name) for name in _INHERITED_FIELDS},
         )
         record.flags |= call.flags & layout.FLAG_RECORDER_LEG
-        record.key = dialog_key(call.call_id, response.from_tag) + b"\0" + record.did.encode()
+        record.key = displaced_dialog_key(dialog_key(call.call_id, response.from_tag), record.did.encode())
         return record
 
 

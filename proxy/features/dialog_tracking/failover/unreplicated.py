@@ -19,7 +19,7 @@ from proxy.core.request import ServerRequest
 from proxy.core.route import is_topology_hiding_contact
 from proxy.dialog.dialog import infer_answer
 from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, GATEWAYS_TRIED_FIELD, INVOICE_NUMBERS_FIELD
-from proxy.dialog.encoding.record import dialog_key
+from proxy.dialog.encoding.record import dialog_key, displaced_dialog_key
 from proxy.dialog.replication.placeholder import make_placeholder_for_unreplicated_dialog
 from proxy.dialog.replication.replication_wait import MessagesAwaitingDialogReplication, RecentlySeenMessages
 from proxy.dialog.tracker import PLACEHOLDER_DIALOG_ID
@@ -185,7 +185,7 @@ def recover_unreplicated_dialog(tracker: DialogTracker, forwarding_state: Forwar
         return None
     for caller, callee in ((message.from_tag, message.to_tag), (message.to_tag, message.from_tag)):
         key = dialog_key(message.call_id, caller)
-        for record_key in (key, key + b"\0" + did):
+        for record_key in (key, displaced_dialog_key(key, did)):
             call = tracker.get_dialog(record_key)
             if call is not None and call.did == did and call.is_live:
                 if _has_all_gateway_legs(call):
