@@ -28,29 +28,30 @@ def set_rtp_address(relay: RelayConfig, config: Config, rtp_address: str) -> Rel
     Raise SipherdError if the relay would use an address that this machine lacks.
     """
     sections = [] if relay.get("interface") else relay.interface_sections
-    remedy = "correct --rtp-address" if rtp_address else f"correct /{RELAY_CONFIG_FILE}, or add --rtp-address"
-    if len(sections) > 1 and rtp_address:
-        raise SipherdError(f"/{RELAY_CONFIG_FILE} has several interface sections: change the addresses there")
-    section, option = (sections[0], "address") if sections else (MAIN_SECTION, "interface")
+    section = sections[0] if sections else MAIN_SECTION
     if rtp_address:
-        relay = _set_interface(relay, section, rtp_address, is_derived=False)
-    elif len(sections) <= 1 and _must_derive(relay, config, section, option):
-        relay = _set_interface(relay, section, _derive_rtp_address(config), is_derived=True)
-        remedy = "correct [listen]"
-    for host in relay.list_absent_addresses(_list_virtual_ips(config)):
-        raise SipherdError(f"the media relay cannot use {host}, because this machine lacks it: {remedy}")
+        if len(sections) > 1:
+            raise SipherdError(f"/{RELAY_CONFIG_FILE} has several interface sections: change the addresses there")
+        relay, remedy = _set_interface(relay, section, rtp_address, is_derived=False), "correct --rtp-address"
+    elif len(sections) <= 1 and _must_derive(relay, config, section):
+        relay, remedy = _set_interface(relay, section, _derive_rtp_address(config), is_derived=True), "correct [listen]"
+    else:
+        remedy = f"correct /{RELAY_CONFIG_FILE}, or add --rtp-address"
+    if absent := relay.list_absent_addresses(_list_virtual_ips(config)):
+        raise SipherdError(f"the media relay cannot use {absent[0]}, because this machine lacks it: {remedy}")
     return relay
 
 
-def _must_derive(relay: RelayConfig, config: Config, section: str, option: str) -> bool:
+def _must_derive(relay: RelayConfig, config: Config, section: str) -> bool:
     """Return True if the address is unset, or was derived and may be outdated."""
+    option = "interface" if section == MAIN_SECTION else "address"
     if relay.get(option, section) in _UNSET_ADDRESSES:
         return True
     if not _is_derived(relay, section, option):
         return False
     # A virtual IP does not show which of the machine's addresses phones reach, so one that still works stays.
     is_usable = relay.local_hosts[0] not in (*_list_virtual_ips(config), *relay.list_absent_addresses(()))
-    return not (is_usable and _is_shared(config, _find_listener(config)))
+    return not (is_usable and _has_shared_listener(config))
 
 
 def _is_derived(relay: RelayConfig, section: str, option: str) -> bool:
@@ -82,14 +83,14 @@ def _find_listener(config: Config) -> Endpoint:
     return next((each for each in listeners if not ip_address(each.host).is_loopback), listeners[0])
 
 
-def _is_shared(config: Config, listener: Endpoint) -> bool:
-    return bool(config.cluster.anycast) or listener.host in _list_virtual_ips(config)
+def _has_shared_listener(config: Config) -> bool:
+    return bool(config.cluster.anycast) or _find_listener(config).host in _list_virtual_ips(config)
 
 
 def _derive_rtp_address(config: Config) -> str:
     """Return the machine's permanent address in the network of the SIP address, in rtpengine's notation."""
     listener = _find_listener(config)
-    if not _is_shared(config, listener):
+    if not _has_shared_listener(config):
         return f"{listener.host}!{listener.advertised.host}" if listener.advertised else listener.host
     table = read_local_addresses()
     for address in () if listener.advertised else table.list_all_addresses():
