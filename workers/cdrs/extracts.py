@@ -1,4 +1,4 @@
-"""What a customer's extract may show of a CDR."""
+"""Limits a CDR to the fields that a customer's extract may show."""
 
 from __future__ import annotations
 

@@ -154,7 +154,8 @@ def list_writable_database_urls(storage: StorageSettings) -> list[str]:
 def list_absent_replicas(storage: StorageSettings) -> list[str]:
     """Return the URLs of the servers that are down, but will get a change from another one."""
     states, errors = _probe_servers(storage.sql_urls if len(storage.sql_urls) > 1 else ())
-    return [url for url in errors if url not in choose_write_targets(states, storage.policy).missing]
+    missing = choose_write_targets(states, storage.policy).missing if errors else ()
+    return [url for url in errors if url not in missing]
 
 
 def find_readable_database_url(urls: Sequence[str]) -> str:
