@@ -29,12 +29,6 @@ KNOWN_FAILURES = (
         "as in seed 321691, voicemail answers instead of a phone that has just registered",
     ),
     KnownFailure(
-        {236004892086: 1},
-        "nodes --corrupt",
-        "left ringing",
-        "the link between anycast nodes flaps, and each CANCEL reaches the node without the call while it is down",
-    ),
-    KnownFailure(
         {350712: 2},
         "nodes",
         "never connected to the target",
