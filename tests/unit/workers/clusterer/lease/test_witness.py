@@ -74,7 +74,7 @@ def test_witness_that_fails_gives_an_error_and_no_response(redis_server, fault):
 
 @pytest.mark.slow
 def test_user_of_the_manual_has_the_permissions_that_it_needs(redis_server):  # noqa: F811
-    (rules,) = re.findall(r"(?m)^ *user (sipherd on .*)", (PROJECT_ROOT / "docs/provider.md").read_text())
+    (rules,) = re.findall(r"(?m)^ *user (sipherd on .*)", (PROJECT_ROOT / "docs/ha-virtual-ip.md").read_text())
     redis_server.run_admin_command("ACL", "SETUSER", *rules.split())
     password = re.search(r">(\S+)", rules)[1]
     with closing(WitnessClient(f"redis://sipherd:{password}@127.0.0.1:{redis_server.port}", 1)) as client:
