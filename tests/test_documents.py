@@ -166,8 +166,12 @@ def test_log_events_in_troubleshooting_guide_exist():
     assert not [event for event in named if f'"{event}"' not in code]
 
 
-def test_rules_cited_in_code_exist_in_architecture():
-    written = set(re.findall(r"^\*\*(R\d+) ", (ROOT / "ARCHITECTURE.md").read_text(), re.MULTILINE))
+def test_rules_cited_in_code_are_listed_in_architecture_and_stated_on_the_linked_page():
+    written = set()
+    for page, listed in re.findall(r"(?m)^\| \[.*?\]\((\S+)#rules\) \|(.*)", (ROOT / "ARCHITECTURE.md").read_text()):
+        stated = re.findall(r"(?m)^\*\*(R\d+) ", (ROOT / page).read_text())
+        assert re.findall(r"\*\*(R\d+)\*\*", listed) == stated, page
+        written.update(stated)
     sources = [path for name in ("proxy", "sipherd", "workers") for path in ROOT.glob(f"{name}/**/*.py*")]
     texts = [path.read_text() for path in sources if path.suffix in {".py", ".pyx", ".pxd"}]
     named = {rule for text in texts for rule in re.findall(r"\bR[1-9]\d?\b", text)}

@@ -12,7 +12,7 @@ class Trusting(Feature):
 
 
 class Maintenance(Feature):
-    """The example in ARCHITECTURE.md."""
+    """The example in proxy/features/README.md."""
 
     def on_request(self, request, policy):
         return self.reject if request.method == "INVITE" else policy
