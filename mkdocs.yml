@@ -59,6 +59,7 @@ nav:
   - Routing:
       - Write a routing policy: policy.md
       - Recipes: recipes.md
+      - Settings per user and call forwarding: subscriber-features.md
       - Redis, REST, ENUM and LDAP (tasks): tasks.md
       - Gateways and load balancing: gateways.md
       - SIP trunking: trunking.md
@@ -66,13 +67,11 @@ nav:
       - Least-cost routing (LCR): lcr.md
       - Routing rules: routing-rules.md
       - PBX edge proxy: edge-proxy.md
-      - Asterisk: asterisk.md
-      - FreeSWITCH: freeswitch.md
+      - Asterisk and FreeSWITCH: asterisk.md
       - STIR/SHAKEN: stir-shaken.md
   - Calls:
       - Dialog tracking: dialogs.md
       - Billing and CDRs: billing.md
-      - Call forwarding: forwarding.md
       - Call transfer: transfers.md
       - Parking and pickup: parking.md
       - Call recording: recording.md
@@ -89,7 +88,6 @@ nav:
       - Authentication: authentication.md
       - Tenants: tenants.md
       - Provisioning: provisioning.md
-      - Settings per user: user-settings.md
       - SQL databases and Redis: storage.md
       - Webhooks: webhook.md
   - Operations:
@@ -108,7 +106,6 @@ nav:
       - A pair with a virtual IP: ha-virtual-ip.md
       - What survives which failure: ha-failover.md
       - Changing the configuration: apply.md
-      - Media relays: ha-media.md
       - Two data centres, several pairs: ha-data-centres.md
       - Anycast: ha-anycast.md
       - Measurements: ha-measurements.md
@@ -116,13 +113,13 @@ nav:
       - Convert the routing script: migrate.md
       - From OpenSIPS: migrate-opensips.md
       - From Kamailio: migrate-kamailio.md
-      - Known differences after a conversion: converter-differences.md
   - Reference:
       - Policy API: reference/policy-api.md
       - Settings: reference/settings.md
       - Control commands: reference/commands.md
       - Statistics and metrics: reference/metrics.md
       - REST API: reference/rest-api.md
+      - Known differences after a conversion: reference/converter-differences.md
       - Supported RFCs and interoperability: interop.md
       - Performance: performance.md
       - Glossary: glossary.md

@@ -27,13 +27,13 @@ ROOT = Path(__file__).resolve().parent.parent
 SECTION_GENERATORS: dict[str, Callable[[], str]] = {
     "cdr_fields": render_cdr_fields,
     "contents": render_contents,
-    "differences": tables.render_differences,
     "events": render_webhook_events,
     "opening": render_opening,
     "words": tables.render_equivalents,
 }
 FILE_GENERATORS: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": render_commands,
+    "docs/reference/converter-differences.md": tables.render_differences,
     "docs/reference/metrics.md": render_metrics,
     "docs/reference/policy-api.md": render_policy_api,
     "docs/reference/rest-api.md": render_rest_api,

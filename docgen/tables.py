@@ -160,16 +160,26 @@ def render_equivalents() -> str:
     return "\n".join(out).rstrip("\n")
 
 
+DIFFERENCES_OPENING = """# Known differences after a conversion
+
+<!-- Generated from the source by docgen. Do not edit. -->
+
+This page lists how a policy from [`sipherd convert`](migrate.md) behaves differently from the OpenSIPS or Kamailio
+script, even if the conversion is complete. The report, `convert.txt`, quotes each row whose first column names
+something that the script uses. It does not repeat the rows that concern every script.
+"""
+
+
 def render_differences() -> str:
-    """Render the known differences of converted policies, with one table per topic."""
-    lines = []
+    """Render the page on the known differences of converted policies, with one table per topic."""
+    lines = [DIFFERENCES_OPENING]
     for title, differences in load_behaviour_differences().items():
         lines += [f"## {title}", "", "| Concerns | In the old server | In sipherd |", "|---|---|---|"]
         for names, old, new in differences:
             concerns = " ".join(f"`{name}`" for name in names.split()) or "Every script"
             lines.append(f"| {concerns} | {old} | {new} |")
         lines.append("")
-    return "\n".join(lines).rstrip("\n")
+    return re.sub(r"\]\((?=\S+\.md[#)])", "](../", "\n".join(lines))  # the links are written relative to docs/
 
 
 def _as_cell(text: str) -> str:

@@ -20,7 +20,7 @@ from proxy.sip.message import Message
 from sipherd.testing.fake_worker import Sent
 from sipherd.testing.policy_kit import PolicyKit
 from tests.support.calls.world import World, address
-from tests.support.markdown import anchors
+from tests.support.markdown import anchors, read_section_blocks
 from tests.support.streams.pki import certificate
 from workers.control.statistics import COMPUTED_STATISTICS
 from workers.policy.policy_script import load_policy
@@ -183,7 +183,11 @@ def test_rules_cited_in_code_are_listed_in_architecture_and_stated_on_the_linked
 
 
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)
-SMALLEST, VOICEMAIL, HUNT_GROUP, HEADERS, WEB = range(5)
+EXAMPLES += [
+    read_section_blocks("recipes.md")[heading]["python"]
+    for heading in ("Rewrite numbers, headers and responses", "Route by an HTTP lookup")
+]
+SMALLEST, VOICEMAIL, HEADERS, WEB = 0, 1, -2, -1
 KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)[-1]
 
 

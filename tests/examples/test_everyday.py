@@ -17,6 +17,7 @@ from tests.support.streams.pki import certificate
 DOCS = EXAMPLES.parents[1] / "docs"
 BLOCK = re.compile(r"^```(?:python|toml)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 MANUAL = [each for each in BLOCK.findall((DOCS / "policy.md").read_text()) if "on_request" in each]
+MANUAL += read_code_blocks("python", "recipes.md")[-2:]  # test_recipes.py runs the others
 SCRIPTS = [EXAMPLES.parent / "routing.py", *sorted(EXAMPLES.glob("*.py"))]
 POLICIES = [tutorial_policy(), *MANUAL, *(path.read_text() for path in SCRIPTS)]
 NAMES = ["provider", *(f"manual-{n}" for n in range(len(MANUAL))), *(p.stem for p in SCRIPTS)]

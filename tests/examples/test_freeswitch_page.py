@@ -1,21 +1,21 @@
-"""What docs/freeswitch.md says about sipherd's side. No test runs FreeSWITCH itself."""
+"""What docs/asterisk.md says about FreeSWITCH. No test runs FreeSWITCH itself."""
 
 from __future__ import annotations
 
 import tomllib
 from xml.etree import ElementTree
 
-from loadtests.nodes.tutorial import read_code_blocks
 from sipherd.testing import PolicyKit
-from tests.support.markdown import read_section_blocks
+from tests.support.markdown import DOCS, read_section_blocks
 
 
 def test_xml_files_are_well_formed():
-    assert {ElementTree.fromstring(each).tag for each in read_code_blocks("xml", "freeswitch.md")} == {"include"}
+    files = DOCS.parent.glob("conf/examples/freeswitch/*.xml")
+    assert {ElementTree.parse(path).getroot().tag for path in files} == {"include"}
 
 
 def test_one_503_with_retry_after_suspends_a_server_for_five_minutes(tmp_path):
-    gateways = tomllib.loads(read_code_blocks("toml", "freeswitch.md")[0])["gateways"]
+    gateways = tomllib.loads(read_section_blocks("asterisk.md")["FreeSWITCH"]["toml"])["gateways"]
     gateways["pool"] |= {"order": "listed", "probe": 0}
     policy = read_section_blocks("asterisk.md")["In a pool"]["python"].replace("request.anchor_media()", "pass")
     (tmp_path / "routing.py").write_text(policy)

@@ -15,7 +15,7 @@ PAGE = "recipes.md"
 ALICE, BOB, MOBILE, OUTSIDER = "+4930555100", "+4930555101", "+4915112345678", "+4940123456"
 ALICES_PHONE, BOBS_PHONE = "192.0.2.1:5060", "192.0.2.2:5060"
 NORTH, SOUTH, VOICEMAIL = "203.0.113.1:5060", "203.0.113.2:5060", "192.0.2.20:5060"
-RECIPES = [heading for heading, blocks in read_section_blocks(PAGE).items() if "python" in blocks]
+RECIPES = [heading for heading, blocks in read_section_blocks(PAGE).items() if "REGISTER" in blocks.get("python", "")]
 
 
 class Server:

@@ -25,7 +25,7 @@ class CallDetailRecord(TypedDict):
     account: str
     """The user that `authorize()` authenticated, as `user@domain`, even if the caller ID is withheld."""
     forwarded_by: str
-    """The last user who [forwarded](forwarding.md) the call, or who transferred it."""
+    """The last user who [forwarded](subscriber-features.md#call-forwarding) the call, or who transferred it."""
     transferred_by: str
     """For a call that the server placed in a [transfer](transfers.md): the transferor, or the
     name of [the command](transfers.md#transfer-by-command). It is `recall` for the recall after
@@ -103,8 +103,8 @@ class CallDetailRecord(TypedDict):
     its `code`, `phrase` and `details`. It may be absent if the caller got the status of the only branch. Beyond
     1,200 bytes, it loses details, phrases and then its last entries."""
     forwards: NotRequired[list[Any]]
-    """Each [forward](forwarding.md#the-cdr), in order: `user`, `target` and `reason`, and `code` if it failed or was
-    refused."""
+    """Each [forward](subscriber-features.md#the-cdr), in order: `user`, `target` and `reason`, and `code` if it
+    failed or was refused."""
     media: NotRequired[dict[str, Any]]
     """[Call quality](media.md#call-quality) for each party: packets, loss, jitter and MOS; also relay changes."""
     siprec: NotRequired[dict[str, Any]]

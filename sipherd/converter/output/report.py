@@ -17,7 +17,9 @@ VERDICT_NOTHING_TO_DO = "nothing to do"
 VERDICT_NEEDS_DECISION = "to decide"
 # a later line of a block that is reported on its first line
 VERDICT_CONTINUATION_LINE: Final = "continued"
-POINTER_TO_DIFFERENCES_DOC: Final = "The differences that concern every script are in docs/converter-differences.md."
+POINTER_TO_DIFFERENCES_DOC: Final = (
+    "The differences that concern every script are in docs/reference/converter-differences.md."
+)
 
 
 class ReportEntry(NamedTuple):

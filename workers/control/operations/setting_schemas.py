@@ -1,4 +1,4 @@
-"""The JSON Schema of the users' settings, and its annotations that docs/user-settings.md describes."""
+"""The JSON Schema of the users' settings, and its annotations that docs/subscriber-features.md describes."""
 
 from __future__ import annotations
 
