@@ -22,12 +22,11 @@ def sample_policy(tmp_path):
 
 
 def delete_listed_lines(text: str) -> str:
-    """Return a configuration without the lines of the changelog's table. The sample has no gateway set."""
-    table = (ROOT / "CHANGELOG.md").read_text().partition("| Section | Lines |")[2].partition("\n\n")[0]
-    for section, lines in re.findall(r"(?m)^\| `(\[\w+\])` \| (.*)", table):
-        for line in re.findall("`(.*?)`", lines):
-            text, count = re.subn(rf"({re.escape(section)}\n(?:.+\n)*?){re.escape(line)}(?: = .*)?\n", r"\1", text)
-            assert count == 1, line
+    """Return a configuration without the lines that the changelog's row lists. The sample has no gateway set."""
+    row = (ROOT / "CHANGELOG.md").read_text().partition("| A copy of 1.4's `conf/sipherd.toml` |")[2].partition("\n")[0]
+    for section, line in re.findall(r"`(\[\w+\]) (.*?)`", row):
+        text, count = re.subn(rf"({re.escape(section)}\n(?:.+\n)*?){re.escape(line)}(?: = .*)?\n", r"\1", text)
+        assert count == 1, line
     return text
 
 
