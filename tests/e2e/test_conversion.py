@@ -31,7 +31,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def default_script(tmp_path_factory):
-    """Debian's script. As docs/migrate-kamailio.md says, the lines of Kamailio 6's `dlgs` module are deleted."""
+    """Debian's script, without the lines of Kamailio 6's `dlgs` module."""
     path = tmp_path_factory.mktemp("kamailio") / SCRIPT.name
     path.write_text(re.sub(r"(?m)^.*\bdlgs.*$", "", re.sub(r"if.*{\s*dlgs_init.*\s*}", "", SCRIPT.read_text())))
     return path

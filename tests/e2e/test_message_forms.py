@@ -1,4 +1,4 @@
-"""Compares the form of sipherd's messages with Kamailio's. Each difference needs a reason in docs/interop.md."""
+"""Compares the form of sipherd's messages with Kamailio's. proxy/sip/README.md explains each difference."""
 
 from __future__ import annotations
 
@@ -105,5 +105,6 @@ def test_listed_difference_exists(pairs, name):
 
 
 def test_manual_lists_the_differences():
-    section = (Path(__file__).parents[2] / "docs/interop.md").read_text().split("## Message forms")[1].split("\n## ")[0]
+    page = (Path(__file__).parents[2] / "proxy/sip/README.md").read_text()
+    section = page.split("## Message forms")[1].split("\n## ")[0]
     assert {*re.findall(r"(?m)^\| (.*?) \|", section)} == {"Difference", *DIFFERENCES}

@@ -11,7 +11,7 @@ from proxy.sip.message import parse
 from sipherd.converter.compare.scenarios import CapturedMessage, ScenarioStep
 
 _DELAY_TOLERANCE_S, _DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
-# Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
+# Headers that each server fills in its own way. sipherd/converter/README.md lists what is not compared.
 _IGNORED_HEADERS: Final = ("content-length", "max-forwards", "max-breadth", "server", "warning", "p-registrar-error")
 # Header name, and what is removed from its value: tokens that only their author reads.
 _IGNORED_TOKEN_REGEX_BY_HEADER: Final = {
