@@ -460,7 +460,8 @@ class PolicyKit:
     ) -> list[Sent]:
         """Send a well-formed out-of-dialog request and return what the proxy sends.
 
-        With `password`, the request is repeated with credentials if it is challenged.
+        With `password`, the request is repeated with credentials if it is challenged. Max-Forwards, From, To, Call-ID
+        and CSeq in `headers` replace the kit's own.
         """
         lines = [f"{name}: {value}" for name, value in (headers or {}).items()]
         if method == "INVITE" and not any(name.lower() == "contact" for name in headers or {}):
@@ -480,6 +481,8 @@ class PolicyKit:
     ) -> list[Sent]:
         """Act as the callee: respond to `sent`, a request that the proxy has forwarded. Return the
         messages that the proxy sends as a result.
+
+        Each callee of a call gets its own To tag, by port: `callee-5060`, then `callee-5060-2`.
         """
         request = sent.message
         to = (request.header(TO) or b"").decode()

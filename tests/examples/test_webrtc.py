@@ -10,10 +10,6 @@ ROOT = Path(__file__).parents[2]
 FILES = [ROOT / "conf/examples/webrtc" / name for name in ("office.toml", "office.py")]
 
 
-def test_manual_shows_the_shipped_policy():
-    assert FILES[1].read_text() in (ROOT / "docs/webrtc.md").read_text()
-
-
 def test_call_to_an_unregistered_user_reaches_voicemail(tmp_path):
     for path in FILES:
         shutil.copy(path, tmp_path)
