@@ -82,6 +82,7 @@ def test_checks_may_run_separately_and_each_runs_once_with_locked_versions(check
     ("name", "missing"),
     [
         *[(name, []) for name in ("CHANGELOG.md", "workers/system/version.py", "conf/container/kubernetes.yaml")],
+        ("proxy/core/README.md", []),
         *[(name, []) for name in ("tests/e2e/test_media.py", "requirements/release.txt")],
         *[(name, GATES) for name in ("proxy/features/media/hooks.py", "proxy/sip/sdp.py", "workers/udp/media.py")],
         *[(name, PLATFORM_GATES) for name in ("sipherd/converter/script/index.py", "sipherd/cluster_admin/plan.py")],
