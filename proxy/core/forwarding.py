@@ -62,6 +62,8 @@ ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §
 # A Record-Route parameter that tells a node without the dialog record that the call is anchored. route.py collects
 # those that start with "calle".
 MEDIA_RELAY_ROUTE_PARAM = b";callee-relay"
+# the same mark in the Via of an in-dialog request, whose responses have no Record-Route
+MEDIA_RELAY_VIA_PARAM = b";anchored"
 # target refresh methods: RFC 3261 §12.2, RFC 6665
 _TARGET_REFRESH_METHODS = ("INVITE", "UPDATE", "NOTIFY", "REFER", "SUBSCRIBE")
 _DEFAULT_MAX_BREADTH_LINE = b"Max-Breadth: %d\r\n" % _DEFAULT_MAX_BREADTH
@@ -394,6 +396,8 @@ class ForwardingState:
         hops = message.max_forwards - 1 if message.max_forwards >= 0 else _DEFAULT_MAX_FORWARDS
         if self.source.flow:
             branch += b";i=" + format_connection_id(self.source)
+        if not self.adds_record_route and (self.is_invite or message.body_end > message.body_start):
+            branch += self._build_media_relay_via_param()
         via, top_via, lines = identity.via_prefixes[listener], self.top_via, new_lines.to_bytes()
         if target.our_name:
             via = identity.via_prefix(listener, target.our_name)
@@ -402,6 +406,11 @@ class ForwardingState:
                 contact = replace_host_in_contact(message.header(CONTACT) or b"", local_hostport)
                 edits = (*edits, (message.first_header_index(CONTACT), contact))
         return build_forwarded_request(message, request_uri, via, top_via, hops, drop_count, lines, edits, branch)
+
+    def _build_media_relay_via_param(self) -> bytes:
+        """Return the Via parameter that marks an in-dialog request of an anchored call; otherwise empty."""
+        is_anchored = self.dialog is not None and self.dialog.has_flag(FLAG_USES_MEDIA_RELAY)
+        return MEDIA_RELAY_VIA_PARAM if is_anchored and self.message.to_tag and self.message.method != "ACK" else b""
 
     def _set_max_breadth(
         self, edits: tuple[tuple[int, bytes | None], ...], header_buffer: BytesBuilder, breadth: int

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from proxy.core.context import WorkerContext
+from proxy.core.forwarding import MEDIA_RELAY_VIA_PARAM
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_CDR_WRITE_STARTED
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -40,7 +41,7 @@ def rewrite_sdp_for_stateless_forwarding(
     dialog = _find_message_dialog(worker, message)
     if _answers_forgotten_anchored_call(worker, message, dialog):
         inactive = build_hold_sdp(extract_sdp(message), worker.server_identity.advertised_addresses[0])
-        callback(copy_message_with_sdp(message, inactive))  # it must not show the callee's address
+        callback(copy_message_with_sdp(message, inactive))  # it must not show its sender's address
         return True
     legs = None if dialog is None else find_call_legs(worker, dialog)
     if legs is None:
@@ -58,15 +59,12 @@ def rewrite_sdp_for_stateless_forwarding(
 
 
 def _answers_forgotten_anchored_call(worker: WorkerContext, message: Message, dialog: Dialog | None) -> bool:
-    """Return True for a 2xx of an anchored call that has only a tombstone, or no record.
-
-    With anycast, a missing record may be on its way.
-    """
-    tracker = worker.dialog_tracker
-    if tracker is None or not 200 <= message.status < 300:
+    """Return True for a 1xx or 2xx with the SDP of an anchored call that has only a tombstone, or no record."""
+    if worker.dialog_tracker is None or message.is_request or message.status >= 300:
         return False
-    is_gone = not tracker.store.rules.is_anycast_cluster if dialog is None else dialog.has_flag(FLAG_CDR_WRITE_STARTED)
-    return is_gone and has_sdp_of_anchored_call(worker, message)
+    if message.body_start == message.body_end or not (dialog is None or dialog.has_flag(FLAG_CDR_WRITE_STARTED)):
+        return False
+    return MEDIA_RELAY_VIA_PARAM in message.values(VIA)[0] or has_sdp_of_anchored_call(worker, message)
 
 
 def find_call_legs(worker: WorkerContext, dialog: Dialog) -> CallLegs | None:

@@ -102,6 +102,23 @@ def test_late_answer_of_a_forgotten_call_shows_no_address_if_it_was_anchored(
     assert (b"10.0.0.1" in call.alice.received[-1].body) != is_anchored
 
 
+@pytest.mark.parametrize(("offered_port", "is_anchored"), [(4000, True), (6000, False)])
+@pytest.mark.parametrize(("method", "status"), [("INVITE", 183), ("INVITE", 200), ("UPDATE", 200)])
+@pytest.mark.parametrize("layout", ["single", "pair", "anycast"])
+def test_late_in_dialog_answer_of_a_forgotten_call_shows_no_address_if_it_was_anchored(
+    tmp_path, offered_port, is_anchored, method, status, layout
+):
+    call = Call(proxy := MediaProxy(tmp_path, policy), sdp(offered_port))
+    call.send_invite(), call.reply(call.bob, 200, "INVITE", sdp(5000)), call.ack()
+    call.request(call.alice, method, call.offer), proxy.restart()
+    tracker = proxy.world.worker.dialog_tracker
+    tracker.store.rules = DialogTrackingSettings(replicated=layout != "single", is_anycast_cluster=layout == "anycast")
+    dialog = find_dialog(tracker, call)
+    tracker.store.remove_record(dialog.key, dialog.cas_token)
+    assert call.reply(call.bob, status, method, sdp(5002)) == (9 if is_anchored else 5002)
+    assert (b"10.0.0.1" in call.alice.received[-1].body) != is_anchored
+
+
 @pytest.mark.parametrize("transferor", ["alice", "bob"])
 def test_running_transfer_survives_a_later_write_that_has_missed_it(tmp_path, transferor):
     call = Call(proxy := MediaProxy(tmp_path, policy))
