@@ -25,6 +25,7 @@ from proxy.dialog.encoding.layout import (
     FLAG_HAS_BRIDGE_STATE,
 )
 from proxy.dialog.encoding.optional_fields import CHARGES_FIELD
+from proxy.dialog.feature_state.bridged import is_bridged_call_left_up
 from proxy.dialog.legs.pending_byes import may_phone_reconnect
 from proxy.dialog.states import DialogState
 from proxy.dialog.timers.removal import finalize_ended_dialogs, is_dialog_removable
@@ -115,6 +116,8 @@ class DialogExpirySweep(DialogSweep):
         is_removable = is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s)
         if is_removable and dialog.has_flag(BYE_PENDING_FLAGS):
             is_removable = not may_phone_reconnect(dialog, store.wall, store.rules.timer_settings)
+        if is_removable and dialog.has_flag(FLAG_HAS_BRIDGE_STATE):
+            is_removable = not is_bridged_call_left_up(self.dialog_tracker, dialog)
         if self._event_history_writer is not None and not awaits_media_statistics(dialog, store.wall):
             self._event_history_writer.record_ended_call(dialog, is_removable)
         if is_removable:

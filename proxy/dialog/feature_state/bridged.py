@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.layout import FLAG_HAS_BRIDGE_STATE
+from proxy.dialog.encoding.layout import FLAG_END_REQUESTED, FLAG_HAS_BRIDGE_STATE
 from proxy.dialog.encoding.optional_fields import TRANSFER_COUNT_FIELD
 from proxy.dialog.feature_state.bridge import SDP_RENEGOTIATION_STEPS, Bridge, CallPartyReference, TransferState
 from proxy.dialog.states import DialogState
+from proxy.dialog.timers.intervals import DIALOG_ABANDONED_AFTER_S
 from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.view import Party
 
@@ -21,6 +22,19 @@ def find_other_dialog_of_bridge(tracker: DialogTracker, dialog: Dialog) -> Dialo
     if partner is None or partner.did != end.dialog_id:
         return None
     return partner if partner.select_sender(end.callee_tag, end.is_caller) else None
+
+
+def is_bridged_call_left_up(tracker: DialogTracker, ended: Dialog) -> bool:
+    """Return True if nothing has begun to end the call that is bridged to the call `ended`.
+
+    That happens if the BYE has reached a node that had missed the transfer. After ten minutes the result is False, so
+    that a worker which never acts cannot hold the CDR back.
+    """
+    partner = find_other_dialog_of_bridge(tracker, ended)
+    if partner is None or not partner.is_live or partner.has_flag(FLAG_END_REQUESTED):
+        return False
+    is_mutual = partner.bridge is not None and partner.bridge.bridged_dialog_key == ended.key
+    return is_mutual and tracker.store.wall < ended.ended_ms // 1_000 + DIALOG_ABANDONED_AFTER_S
 
 
 def find_transferee(dialog: Dialog, transfer_state: TransferState) -> CallPartyReference:

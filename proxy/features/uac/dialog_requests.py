@@ -143,10 +143,11 @@ class InDialogSender(ByeSender):
     def _has_bridged_call_ended(self, dialog: Dialog) -> bool:
         """Return True if `dialog` is still live although the call that it is bridged with has ended.
 
-        That happens if a node saw the BYE before it learned of the transfer.
+        That happens if a node saw the BYE before it learned of the transfer. A late heartbeat is no reason to wait,
+        because a peer's changes arrive in order: a new bridge comes before the end of the call that it replaces.
         """
         store, bridge = self.tracker.store, dialog.bridge
-        if not store.rules.replicated or store.may_lack_peer_changes():
+        if not store.rules.replicated or store.has_lost_peer():
             return False
         if bridge is None or bridge.bridged_call_reference is None or dialog.transfer:
             return False

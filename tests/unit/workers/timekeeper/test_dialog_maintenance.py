@@ -18,7 +18,13 @@ from proxy.dialog.billing.call_detail import build_cdr, format_cdr
 from proxy.dialog.billing.clock_steps import SteadyClock
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.encoding.layout import BYE_PENDING_FLAGS, DIALOG_ID_OPENSIPS_FORMAT_BIT, FLAG_USES_MEDIA_RELAY
+from proxy.dialog.encoding.layout import (
+    BYE_PENDING_FLAGS,
+    DIALOG_ID_OPENSIPS_FORMAT_BIT,
+    FLAG_END_REQUESTED,
+    FLAG_USES_MEDIA_RELAY,
+)
+from proxy.dialog.feature_state.bridged import mark_party_as_having_left
 from proxy.dialog.states import DialogEvent, EndReason
 from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS, due_keepalive_method
 from proxy.dialog.timers.intervals import BYE_RECHECK_INTERVAL_S, MEDIA_RELEASE_TIMEOUT_S, DialogTimerSettings
@@ -396,3 +402,23 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(context, tmp_p
         )
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("is_mutual", "seconds", "is_kept"), [(True, 20, True), (False, 20, False), (True, 620, False)]
+)
+def test_ended_call_is_kept_until_its_worker_has_ended_the_call_bridged_to_it(node, is_mutual, seconds, is_kept):
+    """The record has ended by a merge, so no worker has seen the BYE."""
+
+    def bridge(record, other):
+        mark_party_as_having_left(record, record.callees[0].reference, other.callees[0].reference)
+        return True
+
+    ended, partner, third = map(node.call, (1, 2, 3))
+    assert ended.update(bridge, partner)
+    assert partner.update(bridge, ended if is_mutual else third)
+    assert ended.end(DialogEvent.ENDED_BY_SERVER, EndReason.UPSTREAM_BYE, 0)
+    assert node.tick(seconds) == 2 + is_kept
+    assert any(ended.key in message for message in node.worker_messages()) == is_kept
+    assert node.tracker.get_dialog(partner.key).update(add_flags, FLAG_END_REQUESTED)
+    assert node.tick(seconds + 10) == 2
