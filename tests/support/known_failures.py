@@ -48,23 +48,10 @@ KNOWN_FAILURES = (
         control="--no-moves",
     ),
     KnownFailure(
-        {127: 1},
-        "nodes --faults=active-lossy,switch-reboot --kinds=local",
-        "not anchored",
-        "a re-INVITE's 200 that is retransmitted after the call's record has gone keeps its sender's media address",
-        control="--no-moves",
-    ),
-    KnownFailure(
         {9001074: 1},
         "nodes",
         "answered by box",
         "in anycast, voicemail answers instead of a registered phone, which resembles seed 321691",
-    ),
-    KnownFailure(
-        {9000510: 1},
-        "nodes",
-        "the BYE of the caller got 481",
-        "the link between anycast nodes flaps, and the BYE goes to the node that has missed the end of a transfer",
     ),
     KnownFailure(
         {189889057008: 1},

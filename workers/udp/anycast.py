@@ -5,7 +5,8 @@ Responses go to the node named in the Via that this cluster added.
 A retransmitted INVITE, its CANCEL and the ACK for a failure response go to the node that created
 the dialog record. So do re-INVITEs, because the node that sends a failure response retransmits it
 until it gets the ACK. If two nodes forwarded the same INVITE, the owner is the node that receives
-the callee's responses. That node is the last to have changed the dialog record.
+the callee's responses. That node is the last to have changed the dialog record. A CANCEL that is
+still retransmitted a second later is handled where it arrives.
 
 While the routing policy awaits something, such as a database query, an INVITE has no dialog record
 yet. The node therefore tells the other nodes that it is handling this INVITE. It also tells them if
@@ -63,6 +64,7 @@ STATUS_REQUEST_TERMINATED: Final = 487
 _OWNER_NODE_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
 _DIALOG_REPLICATION_POLL_INTERVAL_S: Final = 0.02
 _MAX_DIALOG_REPLICATION_POLLS: Final = 15  # polls; covers the replication delay
+_CANCEL_HANDOVER_TIMEOUT_S: Final = 1.0  # the second retransmission is the first after it
 MAX_REQUESTS_AWAITING_DIALOG: Final = 1_000
 MAX_REMEMBERED_INVITE_OWNERS: Final = 10_000
 _MAX_NODE_ID_DIGITS: Final = 5  # maximum digits of a node ID
@@ -81,7 +83,8 @@ class AnycastRouter:
         self.requests_awaiting_dialog_count = 0
         # INVITEs waiting in another node's policy, and that node
         self.owner_node_by_pending_invite: dict[bytes, int] = {}
-        self.referred_calls = RecentlySeenMessages()
+        self.transferors = RecentlySeenMessages()
+        self.handed_over_cancels = RecentlySeenMessages()
         # this node's Via values, up to the node ID
         self.via_prefixes_without_node_id: list[bytes] = []
 
@@ -229,7 +232,7 @@ class AnycastRouter:
             return 0
         message = parse(request)
         if message.method == "REFER":
-            self.referred_calls.add((message.call_id, b""), self.worker.now)
+            self.transferors.add((message.call_id, message.from_tag), self.worker.now)
         elif message.method == "BYE":
             return self._bye_owner_node(message, tracker.match_dialog(message))
         dialog = tracker.find_dialog_created_by_invite(message, message.branch)
@@ -244,21 +247,34 @@ class AnycastRouter:
                 else 0
             )
             return node or (_OWNER_NODE_UNKNOWN if self._is_dialog_not_yet_replicated(message) else 0)
+        if message.method == "CANCEL" and dialog.state == DialogState.EARLY and self._is_repeated_cancel(message):
+            return 0
         by_owner = dialog.state in (DialogState.EARLY, DialogState.DELETED)
         return dialog.owner_node if by_owner else dialog.node
+
+    def _is_repeated_cancel(self, cancel: Message) -> bool:
+        """Remember a CANCEL, and return True if an earlier copy was passed to its node.
+
+        If the call still rings, the link has lost that copy. A link that flaps can lose every one, and never count as
+        down when one arrives.
+        """
+        now = self.worker.now
+        first_seen_at = self.handed_over_cancels.add((cancel.call_id, cancel.branch), now)
+        return first_seen_at is not None and now - first_seen_at >= _CANCEL_HANDOVER_TIMEOUT_S
 
     def _bye_owner_node(self, bye: Message, dialog: Dialog | None) -> int:
         """Return the node that runs a transfer in a BYE's call; 0 if there is none.
 
         A transferor hangs up as soon as it is notified, when this node's record may not show the transfer yet. The BYE
         would then disconnect the transferee. A worker to which the kernel has not steered the call has not seen its
-        REFER, and must assume one.
+        REFER, and must assume one. The transferee's BYE stays here if the record shows no running transfer, because
+        this node may have completed it while the call's node was unreachable.
         """
         if dialog is None:
             return 0
-        is_referred = self.referred_calls.contains((bye.call_id, b""), self.worker.now)
+        is_transferor = self.transferors.contains((bye.call_id, bye.from_tag), self.worker.now)
         is_steered = self.worker.features[PolicyServices].is_call_id_owned_by_worker(bye.call_id)
-        return dialog.node if is_referred or dialog.transfer_state or not is_steered else 0
+        return dialog.node if is_transferor or dialog.transfer_state or not is_steered else 0
 
     def _is_dialog_not_yet_replicated(self, message: Message) -> bool:
         """Return True if a CANCEL, re-INVITE or REFER belongs to a dialog that has not been replicated here yet."""

@@ -98,6 +98,9 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "14 43 --faults=active-lossy --kinds=local",  # the new holder lacks the CSeq of a ping
         "9100972 9101101 9000793 --faults=relays",  # the relay stalls or restarts in the midst of a re-INVITE
         "7001062",  # an anycast split heals while a transfer's target answers
+        "127 --faults=active-lossy,switch-reboot --kinds=local",  # a re-INVITE's 200 outlives the call's record
+        "9000510",  # the transferee hangs up while the call's anycast node has missed the end of the transfer
+        "236004892086 --corrupt",  # a flapping link loses each CANCEL that is passed to the call's anycast node
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

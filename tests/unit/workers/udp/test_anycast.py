@@ -136,6 +136,15 @@ def test_invite_retransmission_and_cancel_go_to_node_setting_up_call(node):
     assert node.receive(alice.register()) == 0
 
 
+@pytest.mark.parametrize(("seconds", "has_failed", "owner"), [(1.5, False, 0), (0.5, False, 1), (1.5, True, 1)])
+def test_retransmitted_cancel_stays_here_only_if_its_handover_has_had_no_effect(node, seconds, has_failed, owner):
+    cancel = node.flow.phones["alice"].cancel()
+    assert node.receive(cancel) == 1
+    node.flow.run(["reply bob 487"] * has_failed)
+    node.world.wait(seconds)
+    assert node.receive(cancel) == owner
+
+
 def test_cancel_goes_to_node_that_last_changed_early_dialog(node):
     """The dialog record belongs to another node, which has forwarded the same INVITE."""
     alice, tracker = node.flow.phones["alice"], node.world.worker.dialog_tracker
@@ -171,6 +180,7 @@ def test_bye_of_a_transferor_follows_its_refer(node):
     node.flow.run(["reply bob 200", "ack alice"])
     alice = node.flow.phones["alice"]
     assert [node.receive(alice.in_dialog(method)) for method in ("BYE", "REFER", "BYE")] == [0, 1, 1]
+    assert node.receive(node.flow.phones["bob"].in_dialog("BYE")) == 0, "this node may have completed the transfer"
 
 
 def test_bye_at_a_worker_that_cannot_have_seen_a_refer_goes_to_the_node_of_its_call(node):
