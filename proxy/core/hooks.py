@@ -195,6 +195,9 @@ class Feature:
 
         To be notified when the ringing is over, return any bytes that identify the INVITE; they are
         passed to `on_ringing_ended`. Otherwise return empty bytes.
+
+        In B2BUA mode, this is also called for a re-INVITE that gets 100 Trying before its next hop has responded. The
+        result is then passed to `on_policy_resumed_after_failure`, which comes before the final response is sent.
         """
         return b""
 

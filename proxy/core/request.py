@@ -122,7 +122,7 @@ class ServerRequest(PolicyRunner):
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway
         self.fallback_response_status = 0
-        self.policy_wait_key = EMPTY_BYTES  # from the hook `on_policy_suspended_after_failure`
+        self.policy_wait_key = EMPTY_BYTES  # of a stored fallback response or re-INVITE
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.failure_cause = EMPTY_BYTES  # set just before a rejection whose cause `rejected_by` does not show
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
@@ -209,7 +209,7 @@ class ServerRequest(PolicyRunner):
                 self.policy_wait_key = feature.on_policy_suspended_after_failure(fork) or self.policy_wait_key
 
     def _end_policy_wait(self) -> None:
-        """Tell the features that the wait after a failure is over, if one was reported."""
+        """Have the features remove the fallback response or the re-INVITE that they have stored, if any."""
         if self.policy_wait_key:
             for feature in self.worker.features.hooks_for_on_policy_resumed_after_failure:
                 feature.on_policy_resumed_after_failure(self.policy_wait_key)
@@ -715,8 +715,8 @@ class ServerRequest(PolicyRunner):
 
         The 100 is postponed, a limited number of times, while the INVITE has been neither forwarded
         nor stored for recovery. The caller then keeps retransmitting, so the call is not lost if
-        this worker crashes (rule R20 in ARCHITECTURE.md). A re-INVITE is never stored, so its 100
-        also waits for the next hop's first response, unless this is a B2BUA without a peer to fail over to.
+        this worker crashes (rule R20 in ARCHITECTURE.md). The 100 to a re-INVITE also waits for the
+        next hop's first response. A B2BUA must not wait for the other leg, so it stores the re-INVITE instead.
         """
         server = self.server_transaction
         if server is None or server.datagram or self.final_status or self.dropped:
@@ -726,7 +726,9 @@ class ServerRequest(PolicyRunner):
             if timer == _SEND_100_TRYING_TIMER_ID and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
             server.start_transaction_user_timer(now, worker.trying_delay_s, timer + 1)
-        elif timer < _MAX_TIMES_TO_AWAIT_NEXT_HOP and self._is_unconfirmed_udp_reinvite() and not self._is_lone_b2bua():
+        elif (
+            timer < _MAX_TIMES_TO_AWAIT_NEXT_HOP and self._is_unconfirmed_udp_reinvite() and not self._store_reinvite()
+        ):
             server.start_transaction_user_timer(now, self.worker.trying_delay_s, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
@@ -738,10 +740,17 @@ class ServerRequest(PolicyRunner):
             return False
         return bool(fork.branches[-1].state <= CALLING)
 
-    def _is_lone_b2bua(self) -> bool:
-        """Return True for a request of a call in B2BUA mode, on a server that is in no cluster."""
-        hiding, tracker = self.forwarding.topology_hiding_state, self.worker.dialog_tracker
-        return hiding is not None and hiding.is_b2bua and tracker is not None and tracker.store.cluster is None
+    def _store_reinvite(self) -> bool:
+        """Store a re-INVITE of a call in B2BUA mode for another worker or node. Return False if it is not stored."""
+        hiding, worker = self.forwarding.topology_hiding_state, self.worker
+        if hiding is None or not hiding.is_b2bua:
+            return False
+        if worker.send_to_anycast_peers is not None:
+            return False  # anycast nodes do not resume each other's stored requests
+        expires_at = worker.wall + int(worker.transaction_layer.transaction_timeout_s)
+        for feature in worker.features.hooks_for_on_invite_still_ringing:
+            self.policy_wait_key = feature.on_invite_still_ringing(self.forwarding, expires_at) or self.policy_wait_key
+        return len(self.policy_wait_key) > 0
 
     def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.

@@ -221,6 +221,7 @@ class RequestRecoveryAfterCrash:
             return
         request, source = parse(row.raw_message), address_from_sockaddr(row.source_sockaddr)
         expires_at = self.request_store.stored_request_expiry(make_stored_request_key(request))
+        self.request_store.remove_reinvite(request)
         resume_stored_request(self.proxy_core, request, source, row.listener, expires_at)
 
     def _is_call_owned_by_this_worker(self, call_id_hash: int) -> bool:

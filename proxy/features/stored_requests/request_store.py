@@ -116,8 +116,16 @@ class RequestStore(Feature):
         """
         if forwarding_state.dialog is not None and _is_resumed_from_record(forwarding_state.dialog):
             return b""
-        key = make_stored_request_key(forwarding_state.message)
+        message = forwarding_state.message
+        if message.to_tag:  # `remove_reinvite` has only the identifiers from before topology hiding is undone
+            message = parse(self._datagram_as_received(message))
+        key = make_stored_request_key(message)
         return key if self.store(key, forwarding_state, deadline) else b""
+
+    def remove_reinvite(self, request: Message) -> None:
+        """Remove a stored request that is being resumed, if it is a re-INVITE. A slow one is stored again."""
+        if request.to_tag:
+            self.remove(make_stored_request_key(request))
 
     def on_ringing_ended(self, invite_key: bytes) -> None:
         """Remove a stored INVITE once the policy is no longer waiting for its branches."""
@@ -146,7 +154,7 @@ class RequestStore(Feature):
         return key if self._write(key, row.encode_in_location_table_format()) else b""
 
     def on_policy_resumed_after_failure(self, invite_key: bytes) -> None:
-        """Remove a fallback response once the messages that replace it have been sent."""
+        """Remove a fallback response or a re-INVITE once the messages that replace it have been sent."""
         self.worker.transaction_layer.timers.start(
             self.worker.now, _NEXT_ITERATION_DELAY_S, _StoredRequestRemovalTimer(self, invite_key), 0
         )

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import weakref
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
+from proxy.features.stored_requests.request_store import RequestStore
+from proxy.shm.location_table import LocationTable
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import World, address
+from workers.udp.request_recovery import RequestRecoveryAfterCrash
 
 ALICE = address("192.0.2.1:5060")
 LINE = "INVITE sip:bob@192.0.2.2:5060"
@@ -111,13 +115,51 @@ def test_100_to_a_reinvite_waits_for_the_next_hop(tmp_path, next_hop_responds, s
     assert "100 Trying" in [datagram.line for datagram in flow.world.wait(0.15)]
 
 
-@pytest.mark.parametrize("is_in_cluster", [False, True])
-def test_b2bua_sends_100_to_a_reinvite_at_once_unless_a_peer_could_use_its_retransmission(tmp_path, is_in_cluster):
-    flow = Flow(tmp_path)
-    flow.run(["world policy=b2bua dialogs=99" + " sharing_tag=vip" * is_in_cluster])
+def start_reinvite(directory: Path, table: LocationTable, sender: str, is_anycast: bool = False) -> Flow:
+    """Return a call in B2BUA mode, on a node of a cluster, whose re-INVITE has got no response from the next hop."""
+    flow = Flow(directory)
+    flow.run(["world policy=b2bua dialogs=99 sharing_tag=vip"])
     flow.run(["registered alice 192.0.2.1:5060", "registered bob 192.0.2.2:5060"])
     flow.run(["invite alice bob", "reply bob 200", "ack alice"])
-    flow.world.worker.trying_delay_s = 0.2
-    flow.run(["dialog alice INVITE"])
-    assert ("100 Trying" in [datagram.line for datagram in flow.world.wait(0.0)]) != is_in_cluster
-    assert ("100 Trying" in [datagram.line for datagram in flow.world.wait(3.3)]) == is_in_cluster
+    worker = flow.world.worker
+    worker.trying_delay_s, worker.features[RequestStore] = 0.2, RequestStore(worker, table, 1)
+    worker.send_to_anycast_peers = Mock() if is_anycast else None
+    flow.run([f"dialog {sender} INVITE"])
+    return flow
+
+
+@pytest.fixture
+def table(tmp_path):
+    return LocationTable.create(str(tmp_path / "waking.table"), 4)
+
+
+@pytest.mark.parametrize("status", [200, 488])
+@pytest.mark.parametrize(("sender", "receiver"), [("alice", "bob"), ("bob", "alice")])
+def test_b2bua_sends_100_to_a_reinvite_at_once_and_stores_it_until_it_ends(tmp_path, table, sender, receiver, status):
+    flow = start_reinvite(tmp_path, table, sender)
+    assert "100 Trying" in [datagram.line for datagram in flow.world.wait(0.0)]
+    (row,) = (store := flow.world.worker.features[RequestStore]).list_stored_requests()
+    assert row.raw_message == flow.phones[sender].last_sent("INVITE")
+    flow.run([f"reply {receiver} {status}", "wait 0.01"])
+    assert not store.list_stored_requests()
+
+
+@pytest.mark.parametrize(("sender", "receiver"), [("alice", "bob"), ("bob", "alice")])
+def test_stored_reinvite_is_resumed_once_as_a_retransmission(tmp_path, table, sender, receiver):
+    flow = start_reinvite(tmp_path, table, sender)
+    flow.world.wait(0.0)
+    flow.world.start_worker()
+    store = flow.world.worker.features[RequestStore] = RequestStore(flow.world.worker, table, 2)
+    context = Mock(listener_ids_by_draining_worker=(), **{"tables.cluster_state": None})
+    (row,) = store.list_stored_requests()
+    RequestRecoveryAfterCrash(context, flow.world.core, store)._resume(row)
+    (repeated,) = [each.message for each in flow.world.wait(0.0) if each.message.is_request]
+    first = flow.phones[receiver].last("INVITE")
+    assert (repeated.branch, repeated.cseq, repeated.call_id) == (first.branch, first.cseq, first.call_id)
+    assert not store.list_stored_requests()
+
+
+def test_anycast_b2bua_relies_on_the_retransmissions_of_a_reinvite(tmp_path, table):
+    flow = start_reinvite(tmp_path, table, "alice", is_anycast=True)
+    assert "100 Trying" not in [datagram.line for datagram in flow.world.wait(0.0)]
+    assert "100 Trying" in [datagram.line for datagram in flow.world.wait(3.3)]
