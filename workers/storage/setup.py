@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -28,9 +30,11 @@ from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.provisioned_table import ReplicatedSqlTable
 from workers.storage.record_store import format_store_error, store_class_for_url
 from workers.storage.row_writer import dialect_family
+from workers.storage.sqlite_write_lock import wait_for_write_lock
 from workers.storage.write_targets import ServerState, choose_write_targets, read_server_state
 
 _MIGRATION_TIMEOUT_S: Final = 3_600  # adding a column to millions of rows takes long
+_WAITING_TEXT: Final = "sipherd: waiting for another program that is writing to the database."
 MIN_TEXT_COLUMN_WIDTH: Final = COLUMN_WIDTHS["contact"]
 _version_table_columns: Final = schema.version_table.c
 
@@ -219,6 +223,8 @@ def open_database(url: str, is_read_only: bool = False) -> Iterator[Engine]:
     if problem := describe_missing_sqlite_file(url, remedy="create it with `sipherd db create`"):
         raise SipherdError(problem)
     engine = make_engine(make_url(url), is_read_only, timeout_s=_MIGRATION_TIMEOUT_S)
+    if sqlite_file(url) and not is_read_only:
+        wait_for_write_lock(engine, partial(print, _WAITING_TEXT, file=sys.stderr))
     try:
         yield engine
     finally:

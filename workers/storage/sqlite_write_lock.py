@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import sqlite3
+import time
+from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import OperationalError
 
 BUSY_TIMEOUT_MS: Final = 1_000
 _BUSY_TIMEOUT_WHILE_HELD_MS: Final = 50  # so that writes do not keep queries waiting
@@ -18,6 +22,31 @@ _TIMEOUT_KEY: Final = "sipherd_busy_timeout"
 def begin_transaction(connection: Connection) -> None:
     """Begin a transaction of a writing connection, with the write lock unless `WriteLockWatch` has deferred that."""
     connection.exec_driver_sql(connection.info.get(_BEGIN_KEY, "BEGIN IMMEDIATE"))
+
+
+def wait_for_write_lock(engine: Engine, on_wait: Callable[[], None]) -> None:
+    """Make an SQLite engine's transactions wait for the lock as long as an import can hold it.
+
+    `on_wait` is called once if a transaction has to wait. SQLite's own wait stays short, because Ctrl-C cannot end it.
+    """
+
+    def begin(connection: Connection) -> None:
+        deadline, is_waiting = time.monotonic() + MAX_HARMLESS_HOLD_S, False
+        while True:
+            try:
+                begin_transaction(connection)
+            except OperationalError as error:
+                is_busy = getattr(error.orig, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY
+                if not is_busy or time.monotonic() > deadline:
+                    raise
+            else:
+                return
+            if not is_waiting:
+                is_waiting = True
+                on_wait()
+
+    event.remove(engine, "begin", begin_transaction)
+    event.listen(engine, "begin", begin)
 
 
 class WriteLockWatch:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import fcntl
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Connection
@@ -26,9 +27,11 @@ from workers.provisioning.store import (
     RecordJson,
     RecordPage,
 )
-from workers.storage.circuit_breaker import DatabaseUnavailable
+from workers.storage.circuit_breaker import DatabaseLocked, DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.write_targets import ServerState, choose_write_targets, read_server_state
+
+_WRITE_LOCK_WAIT_S: Final = 30.0  # half the time after which a request's process is killed
 
 ResultT = TypeVar("ResultT")
 Transaction = Callable[[ChangedRecords, Connection], ResultT]
@@ -168,16 +171,16 @@ def commit(
 ) -> list[ResultT]:
     """Run a transaction on each database, and put what is committed into effect, even if a later database fails."""
     changes, results = ChangedRecords(author=context.operator), list[ResultT]()
-    databases = _list_writable_databases(context)
+    databases, deadline = _list_writable_databases(context), time.monotonic() + _WRITE_LOCK_WAIT_S
     # Requests read before they write, so those of one node must not interleave.
     fcntl.lockf(context.write_lock_fd, fcntl.LOCK_EX)
     try:
         for database in databases.values():
             with translate_database_errors(table):
-                results.append(database.run_in_transaction(partial(transaction, changes)))
+                results.append(_run_when_unlocked(database, partial(transaction, changes), deadline))
             on_commit()
-    except DatabaseUnavailable:
-        raise _make_unavailable_error([*databases][len(results)]) from None
+    except DatabaseUnavailable as error:
+        raise _make_unavailable_error([*databases][len(results)], error) from None
     except ApiProblem as problem:
         if not results:
             raise
@@ -201,9 +204,19 @@ def preview(context: OperationContext, table: str, transaction: Transaction[Resu
     number, database = next(iter(_list_writable_databases(context).items()))
     try:
         with translate_database_errors(table):
-            return database.run_in_transaction(run)
-    except DatabaseUnavailable:
-        raise _make_unavailable_error(number) from None
+            return _run_when_unlocked(database, run, time.monotonic() + _WRITE_LOCK_WAIT_S)
+    except DatabaseUnavailable as error:
+        raise _make_unavailable_error(number, error) from None
+
+
+def _run_when_unlocked(database: Database, operation: Callable[[Connection], ResultT], deadline: float) -> ResultT:
+    """Run a transaction, and repeat it until `deadline` while another program holds SQLite's write lock."""
+    while True:
+        try:
+            return database.run_in_transaction(operation)
+        except DatabaseLocked:  # each attempt has waited for the lock
+            if time.monotonic() > deadline:
+                raise
 
 
 def _list_writable_databases(context: OperationContext) -> dict[int, Database]:
@@ -236,9 +249,9 @@ def _read_state(database: Database) -> ServerState | None:
         return ServerState()
 
 
-def _make_unavailable_error(number: int) -> ApiProblem:
-    detail = f"Database {number} is unavailable or read-only. Repeat the request."
-    return ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, detail)
+def _make_unavailable_error(number: int, error: DatabaseUnavailable | None = None) -> ApiProblem:
+    state = "locked by another program" if isinstance(error, DatabaseLocked) else "unavailable or read-only"
+    return ApiProblem(HTTPStatus.SERVICE_UNAVAILABLE, f"Database {number} is {state}. Repeat the request.")
 
 
 def _put_into_effect(context: OperationContext, changes: ChangedRecords, is_import: bool) -> None:

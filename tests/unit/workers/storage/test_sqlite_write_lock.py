@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import text
 
+from proxy.errors import SipherdError
+from workers.control.operations import records
+from workers.provisioning.problems import ApiProblem
 from workers.storage import database as database_module
 from workers.storage import sqlite_write_lock
 from workers.storage.circuit_breaker import DatabaseLocked, DatabaseUnavailable
 from workers.storage.database import Database
+from workers.storage.setup import run_in_db_transaction
 
 
 @pytest.fixture
@@ -49,6 +53,45 @@ def test_held_lock_delays_only_writes(database, other):
     other.execute("ROLLBACK")
     database.run_in_transaction(increment)
     assert (database.run_in_transaction(read), database.write_lock.is_held(time.monotonic())) == (2, False)
+
+
+def test_command_waits_for_the_lock_and_says_so_once(database, other, capsys, monkeypatch):
+    def read_clock():
+        readings.append(0.0)
+        if len(readings) == 4:
+            other.execute("COMMIT")
+        return 0.0
+
+    other.execute("BEGIN IMMEDIATE"), other.execute("UPDATE counts SET value = 10")
+    readings = []
+    monkeypatch.setattr(sqlite_write_lock, "time", Mock(monotonic=read_clock))
+    run_in_db_transaction(str(database.url), increment)
+    assert (database.run_in_transaction(read), capsys.readouterr().err.count("waiting")) == (11, 1)
+
+
+def test_command_gives_up_on_a_forgotten_lock(database, other, monkeypatch):
+    other.execute("BEGIN IMMEDIATE")
+    monkeypatch.setattr(sqlite_write_lock, "time", Mock(monotonic=Mock(side_effect=[0, 119, 121])))
+    with pytest.raises(SipherdError, match="locked"):
+        run_in_db_transaction(str(database.url), increment)
+
+
+@pytest.mark.parametrize("write", [records.commit, records.preview])
+@pytest.mark.parametrize("released_at", [25, None])
+def test_request_waits_for_the_lock_for_30_seconds(database, other, monkeypatch, tmp_path, write, released_at):
+    def read_clock():
+        if (now := next(seconds)) == released_at:
+            other.execute("ROLLBACK")
+        return now
+
+    other.execute("BEGIN IMMEDIATE")
+    seconds = iter([0, 25, 31])
+    monkeypatch.setattr(records, "time", Mock(monotonic=read_clock))
+    monkeypatch.setattr(records, "_put_into_effect", Mock())
+    outcome = nullcontext() if released_at else pytest.raises(ApiProblem, match="locked by another program")
+    with (tmp_path / "lock").open("w") as lock, outcome:
+        write(Mock(write_lock_fd=lock, **{"resources.writers": [database]}), "counts", lambda _, db: increment(db))
+    assert database.run_in_transaction(read) == (2 if released_at and write is records.commit else 1)
 
 
 def test_write_between_a_read_and_a_write_is_not_lost(database, other):
