@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -30,7 +30,7 @@ def column_text(value: Any) -> str:
     return value if isinstance(value, str) else (encode_column_value(value) or b"").decode("utf-8", "replace")
 
 
-def address_in_row(row: RowMapping, prefix: str = "") -> UserAddress:
+def address_in_row(row: Mapping[Any, Any], prefix: str = "") -> UserAddress:
     """Return the user in a row or, with the column prefix "alias_", the alias."""
     domain = column_text(row[f"{prefix}domain"])
     return column_text(row[f"{prefix}username"]), normalize_domain(domain.encode()).decode()

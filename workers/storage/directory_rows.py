@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import BigInteger, Select, String, bindparam, select
+from sqlalchemy import BigInteger, Select, String, bindparam, func, or_, select
 
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
@@ -26,7 +26,7 @@ from proxy.features.auth.directory_records import (
 from proxy.limits.bounds import MAX_USER_SETTINGS_BYTES
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
-from workers.storage.aliases import UserAddress, column_text
+from workers.storage.aliases import UserAddress, address_in_row, column_text
 from workers.storage.database import SqlSchemaMismatch, UnsupportedCharacters
 from workers.storage.database_set import DatabaseSet
 from workers.storage.query_handlers import ALL_SUBSCRIBERS_QUERY, build_domain_condition, domain_patterns
@@ -37,7 +37,16 @@ _MAX_STORED_CHARS: Final = 4 * MAX_USER_SETTINGS_BYTES  # another tool may have 
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f]")
 
 _users, _aliases, _tenants = schema.subscriber_table.c, schema.dbaliases_table.c, schema.tenants_table.c
+_OLDEST_NUMBERS: Final = b"oldest numbers"  # a query that has no kind of record
+_FIRST_CHARACTER: Final = func.substr(_aliases.alias_username, 1, 1)
+# true for every alias for which `is_public_number` is, and for few others
+_MAY_BE_PUBLIC_NUMBER: Final = or_(
+    _FIRST_CHARACTER == "+", _FIRST_CHARACTER.between("0", "9") & (func.char_length(_aliases.alias_username) > 6)
+)
 _ALL_ROWS: Final[dict[bytes, Select[Any]]] = {
+    _OLDEST_NUMBERS: select(func.min(_aliases.id))
+    .where(_MAY_BE_PUBLIC_NUMBER)
+    .group_by(_aliases.username, _aliases.domain),
     USER_RECORD: ALL_SUBSCRIBERS_QUERY,
     ALIAS_RECORD: select(schema.dbaliases_table),
     PROFILE_RECORD: select(schema.dbaliases_table).order_by(_aliases.id),
@@ -47,6 +56,7 @@ _NAME_AND_DOMAIN_COLUMNS: Final = {
     USER_RECORD: (_users.username, _users.domain),
     ALIAS_RECORD: (_aliases.alias_username, _aliases.alias_domain),
     PROFILE_RECORD: (_aliases.username, _aliases.domain),
+    _OLDEST_NUMBERS: (_aliases.username, _aliases.domain),
     TENANT_RECORD: (None, _tenants.domain),
 }
 _PAGES: Final = {
@@ -78,15 +88,32 @@ def read_named_rows(
 ) -> list[DirectoryRow]:
     """Return the rows of a kind with these names, by default in any domain. Case matters, whatever the database."""
     try:
-        rows = _fetch_named(databases, kind, names, domain)
         if kind == PROFILE_RECORD:
-            found = [*_build_profiles(_fetch_named(databases, USER_RECORD, names, domain), rows)]
+            users = _fetch_named(databases, USER_RECORD, names, domain)
+            found = [*_build_profiles(users, _fetch_presentable_aliases(databases, users, names, domain))]
         else:
-            found = [_parse_row(kind, row) for row in rows]
+            found = [_parse_row(kind, row) for row in _fetch_named(databases, kind, names, domain)]
     except UnsupportedCharacters:  # no row can have such a name
         return [row for name in names if len(names) > 1 for row in read_named_rows(databases, kind, [name], domain)]
     wanted = set(names)
     return [row for row in found if row.name in wanted]
+
+
+def _fetch_presentable_aliases(
+    databases: DatabaseSet, users: Iterable[Row], names: Sequence[str], domain: str | None
+) -> list[Row]:
+    """Return the aliases that decide the users' public numbers: the oldest number of each, and then the chosen one.
+
+    A PBX may have thousands, and its profile is read again for each portion of a change to them.
+    """
+    oldest, wanted = _fetch_named(databases, _OLDEST_NUMBERS, names, domain), set(names)
+    owners = {address_in_row(row) for row in oldest}
+    is_exact = all(is_public_number(column_text(row["alias_username"])) for row in oldest)
+    if not is_exact or not all(name in wanted for name, _ in owners):  # SQL has selected a word, or ignored case
+        return _fetch_named(databases, PROFILE_RECORD, names, domain)
+    chosen = sorted({column_text(row.get("public_number")) for row in users} - {""})
+    rows = _fetch_named(databases, ALIAS_RECORD, chosen, None) if chosen else []
+    return oldest + [row for row in rows if address_in_row(row) in owners]
 
 
 def _fetch_named(databases: DatabaseSet, kind: bytes, names: Sequence[str], domain: str | None) -> list[Row]:
@@ -99,7 +126,9 @@ def _select_by_name(kind: bytes, name_count: int, has_domain: bool) -> Select[An
     query, (name_column, domain_column) = _ALL_ROWS[kind], _NAME_AND_DOMAIN_COLUMNS[kind]
     if name_column is not None:
         query = query.where(name_column.in_([bindparam(f"name{x}", type_=String()) for x in range(name_count)]))
-    return query.where(build_domain_condition(domain_column)) if has_domain else query
+    if has_domain:
+        query = query.where(build_domain_condition(domain_column))
+    return _ALL_ROWS[PROFILE_RECORD].where(_aliases.id.in_(query.correlate(None))) if kind == _OLDEST_NUMBERS else query
 
 
 def _fetch(databases: DatabaseSet, kind: bytes, query: Select[Any], **values: Any) -> list[Row]:

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from proxy.features.auth.directory_records import ALIAS_RECORD, PROFILE_RECORD, USER_RECORD
+from proxy.features.auth.directory_records import ALIAS_RECORD, PROFILE_RECORD, USER_RECORD, Profile
 from proxy.features.auth.directory_results import read_directory_result
 from proxy.features.auth.trunk_records import SUMMARY_KEY
 from proxy.features.auth.user_queries import SubscriberQuery
@@ -25,6 +25,7 @@ from workers.settings.sections import Config
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database_set import DatabaseSet
 from workers.storage.directory_loader import DirectoryLoader
+from workers.storage.directory_rows import read_named_rows
 from workers.storage.directory_writes import try_write_record
 from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.user_scanner import Revocation, UserChanges
@@ -305,3 +306,29 @@ def test_trunks_of_release_1_4_serve_until_the_directory_has_them(node, tmp_path
     node.execute("INSERT INTO subscriber (username, domain, contacts) VALUES ('pbx', 'a', 'sip:new')")
     node.run()
     assert trunks.get_contacts(b"pbx@a") == ["sip:new"]
+
+
+@pytest.mark.parametrize(
+    ("first_alias", "chosen", "expected"),
+    [
+        ("21", None, "+49300"),
+        ("reception", "+4930299", "+4930299"),
+        ("4930333", "+49999", "4930333"),
+        ("+49x", None, "+49300"),
+    ],
+)
+def test_profile_of_a_user_with_many_numbers_takes_few_rows(node, monkeypatch, first_alias, chosen, expected):
+    def fetch(*arguments, **values):
+        columns, rows = fetch_driver_rows(*arguments, **values)
+        fetched.extend(rows)
+        return columns, rows
+
+    node.execute("INSERT INTO subscriber (username, domain, public_number) VALUES ('pbx', 'a', ?)", chosen)
+    aliases = [(first_alias, "pbx"), ("+49999", "other"), *((f"+4930{x}", "pbx") for x in range(300))]
+    rows = ", ".join(f"('{alias}', 'a', '{user}', 'a')" for alias, user in aliases)
+    node.execute(f"INSERT INTO dbaliases (alias_username, alias_domain, username, domain) VALUES {rows}")
+    fetched, fetch_driver_rows = [], node.databases.fetch_driver_rows
+    monkeypatch.setattr(node.databases, "fetch_driver_rows", fetch)
+    (profile,) = read_named_rows(node.databases, PROFILE_RECORD, ["pbx"])
+    assert profile.value == Profile(expected, "").encode()
+    assert len(fetched) <= 3 or first_alias == "+49x"
