@@ -20,6 +20,7 @@ from proxy.shm.table import SharedHashTable
 from proxy.versions.hlc import HybridClock
 
 MAX_COMMIT_ATTEMPTS = 64  # high, so that an operator's command wins against a busy phone
+_MAX_FILL_FOR_PRECAUTIONS = 0.85  # of the capacity; the warning about a full table starts at 0.9
 
 
 class LocationEditor:
@@ -110,13 +111,15 @@ class LocationEditor:
     def remove_aor(self, aor: bytes, now_ms: int, may_be_incomplete: bool = False) -> bool:
         """Remove all bindings of an AoR; return False if it has none on this node.
 
-        With `may_be_incomplete`, a tombstone is written even then, for bindings that are yet to be loaded.
+        With `may_be_incomplete`, a tombstone is written even then, for bindings that are yet to be loaded. It must not
+        take the room of a registration, as those of a deleted PBX's thousands of numbers would.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
             stored, cas_token = self._read_bindings(aor)
             bindings = [binding for binding in stored if not binding.flags & TOMBSTONE_FLAG]
             is_found = cas_token != 0 and bool(bindings or not stored)  # a corrupt record has no bindings
-            if not is_found and not (may_be_incomplete and self.registrar_rules.replicated):
+            has_room = cas_token != 0 or self.table.count < self.table.capacity * _MAX_FILL_FOR_PRECAUTIONS
+            if not is_found and not (may_be_incomplete and self.registrar_rules.replicated and has_room):
                 return False
             version = self._next_version(stored, now_ms)
             if self._commit(aor, cas_token, stored, [], make_bindings_for_wildcard_contact(), version):

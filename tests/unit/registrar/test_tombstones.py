@@ -246,3 +246,10 @@ def test_versions_rise_above_tombstones_of_a_faster_clock(node):
     node.register(contact(C2), cseq=3)
     assert min(binding.replication_version for binding in node.bindings()) == left.replication_version
     assert max(binding.replication_version for binding in node.bindings()) > left.replication_version
+
+
+def test_removals_of_unregistered_aors_leave_room_for_registrations(node):
+    for number in range(node.table.capacity + 1):
+        assert not node.editor.remove_aor(b"%d@example.com" % number, NOW * 1_000, may_be_incomplete=True)
+    assert 0.8 * node.table.capacity < node.table.count < 0.9 * node.table.capacity
+    assert node.register(contact(C1)).status == 200
