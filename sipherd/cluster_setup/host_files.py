@@ -157,3 +157,9 @@ def _build_keepalived_config(virtual_ip: str, own_ip: str) -> str:
     text = template.read_text().replace("/24", f"/{prefix}").replace("10.0.0.10", virtual_ip).replace("eth0", interface)
     # two pairs in one network need different IDs
     return text.replace("virtual_router_id 77", f"virtual_router_id {address.packed[-1] or 255}")
+
+
+def may_be_cold_standby(config: Config) -> bool:
+    """Return True if `cluster init` or `cluster join` has set up a node that has no cluster link."""
+    has_link = config.cluster.is_clustering_enabled or bool(config.cluster.tags)
+    return not has_link and (config.path.parent / NODE_ID_FILE).exists()

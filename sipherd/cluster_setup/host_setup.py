@@ -11,7 +11,7 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from sipherd.cluster_admin.node_files import NodeFiles
-from sipherd.cluster_setup.host_files import HostFiles, changing_files
+from sipherd.cluster_setup.host_files import HostFiles, changing_files, may_be_cold_standby
 from sipherd.cluster_setup.joining import create_tables
 from sipherd.cluster_setup.local_relay import add_relay_to_config, needs_local_relay, write_relay_files
 from sipherd.cluster_setup.new_keys import replace_example_secret, write_missing_certificate
@@ -179,6 +179,8 @@ class HostSetup:
 def _require_listener_addresses(config: Config, units: SystemdUnits) -> None:
     """Raise SipherdError if a single server lacks a listener's address, which would not prevent its start."""
     if config.cluster.is_clustering_enabled or config.cluster.tags or services.has_keepalived_config(units):
+        return
+    if may_be_cold_standby(config):
         return
     for host in config.listen.hosts:
         if not is_assigned_address(host):

@@ -7,10 +7,11 @@ from ipaddress import ip_address
 from typing import Final
 
 from proxy.errors import SipherdError
+from sipherd.cluster_setup.host_files import may_be_cold_standby
 from workers.settings.sections import Config
 from workers.settings.service_warnings import find_local_relay
 from workers.settings.value_types import Endpoint
-from workers.system.kernel_addresses import read_local_addresses
+from workers.system.kernel_addresses import is_assigned_address, read_local_addresses
 from workers.system.relay_config import MAIN_SECTION, RELAY_CONFIG_FILE, RelayConfig
 
 DEFAULT_CONTROL_ADDRESS: Final = "127.0.0.1:2223"
@@ -84,7 +85,21 @@ def _find_listener(config: Config) -> Endpoint:
 
 
 def _has_shared_listener(config: Config) -> bool:
-    return bool(config.cluster.anycast) or _find_listener(config).host in _list_virtual_ips(config)
+    """Return True if the listener's address is not this machine's alone. A cold standby's settings do not say so."""
+    listener = _find_listener(config)
+    if may_be_cold_standby(config):
+        return not is_assigned_address(listener.host) or bool(_find_permanent_address(config, listener))
+    return bool(config.cluster.anycast) or listener.host in _list_virtual_ips(config)
+
+
+def _find_permanent_address(config: Config, listener: Endpoint) -> str:
+    """Return another address of this machine in the network of a listener's shared address; "" if there is none."""
+    table = read_local_addresses()
+    for address in table.list_all_addresses():
+        is_shared = str(address) in (*_list_virtual_ips(config), listener.host)
+        if not is_shared and ip_address(listener.host) in (table.network_of_address(address) or ()):
+            return str(address)
+    return ""
 
 
 def _derive_rtp_address(config: Config) -> str:
@@ -92,11 +107,8 @@ def _derive_rtp_address(config: Config) -> str:
     listener = _find_listener(config)
     if not _has_shared_listener(config):
         return f"{listener.host}!{listener.advertised.host}" if listener.advertised else listener.host
-    table = read_local_addresses()
-    for address in () if listener.advertised else table.list_all_addresses():
-        is_shared = str(address) in (*_list_virtual_ips(config), listener.host)
-        if not is_shared and ip_address(listener.host) in (table.network_of_address(address) or ()):
-            return str(address)
+    if not listener.advertised and (address := _find_permanent_address(config, listener)):
+        return address
     raise SipherdError("cannot tell at which permanent address phones reach this machine: add --rtp-address")
 
 

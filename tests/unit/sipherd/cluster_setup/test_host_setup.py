@@ -296,6 +296,18 @@ def test_single_server_is_not_started_at_an_address_that_the_machine_lacks(prepa
     assert "enable sipherd.service" not in prepared.commands
 
 
+@pytest.mark.parametrize(
+    ("listener", "rtp_address"),
+    [("192.0.2.19", "127.0.0.1"), ("127.0.0.100", ""), ("127.0.0.1", "")],
+    ids=["virtual IP elsewhere", "virtual IP here", "own address"],
+)
+def test_node_without_a_cluster_link_is_set_up_wherever_its_address_is(prepared, listener, rtp_address):
+    prepared.edit("127.0.0.1:", f"{listener}:")
+    prepared.write("etc/sipherd/node.id", "1\n")
+    prepared.set_up(rtp_address=rtp_address)
+    assert (prepared.relay.get("interface"), prepared.commands[-1]) == ("127.0.0.1", "enable sipherd.service")
+
+
 @pytest.mark.parametrize("existing", ["tls.crt", "tls.key"])
 def test_keys_in_use_are_never_replaced(machine, existing):
     machine.write(f"etc/sipherd/{existing}", "the operator's")
