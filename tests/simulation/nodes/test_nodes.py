@@ -267,6 +267,14 @@ def test_bye_that_is_retransmitted_after_a_quick_failover_keeps_its_cseq(simulat
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.parametrize("is_resumed", [True, False])
+def test_b2bua_reinvite_that_has_got_100_trying_is_sent_again_by_the_new_node(simulate, is_resumed):
+    control = "import workers.udp.request_recovery as r; r.RequestRecoveryAfterCrash._resume = lambda *_: None"
+    faults = ("kill", "active-unplugged") if is_resumed else ("kill",)
+    result = simulate("--faults", *faults, before="" if is_resumed else control, module="lost_reinvite")
+    assert (json.loads(result.stdout.splitlines()[-1])["problems"] == 0) == is_resumed, result.stdout + result.stderr
+
+
 def test_switch_reboot_drops_no_call_that_is_being_put_on_hold(simulate):
     result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="switch_reboot")
     assert result.returncode == 0, result.stdout + result.stderr
