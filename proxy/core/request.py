@@ -741,7 +741,10 @@ class ServerRequest(PolicyRunner):
         return bool(fork.branches[-1].state <= CALLING)
 
     def _store_reinvite(self) -> bool:
-        """Store a re-INVITE of a call in B2BUA mode for another worker or node. Return False if it is not stored."""
+        """Store a re-INVITE of a call in B2BUA mode for another worker or node.
+
+        Return False if its sender must keep retransmitting it: in another mode, or if a peer would lack it.
+        """
         hiding, worker = self.forwarding.topology_hiding_state, self.worker
         if hiding is None or not hiding.is_b2bua:
             return False
@@ -750,7 +753,8 @@ class ServerRequest(PolicyRunner):
         expires_at = worker.wall + int(worker.transaction_layer.transaction_timeout_s)
         for feature in worker.features.hooks_for_on_invite_still_ringing:
             self.policy_wait_key = feature.on_invite_still_ringing(self.forwarding, expires_at) or self.policy_wait_key
-        return len(self.policy_wait_key) > 0
+        tracker = worker.dialog_tracker
+        return len(self.policy_wait_key) > 0 or (tracker is not None and tracker.store.cluster is None)
 
     def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.
