@@ -101,6 +101,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "127 --faults=active-lossy,switch-reboot --kinds=local",  # a re-INVITE's 200 outlives the call's record
         "9000510",  # the transferee hangs up while the call's anycast node has missed the end of the transfer
         "236004892086 --corrupt",  # a flapping link loses each CANCEL that is passed to the call's anycast node
+        "14000016 --corrupt --layout=anycast",  # the post-dial delay expires on an unplugged node
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

@@ -26,7 +26,7 @@ from math import inf
 from typing import Final
 
 from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS
-from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED
+from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, PROCEEDING
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_proxy_request
@@ -181,7 +181,11 @@ class CallSetupFailover:
             return False
         if self.dialog_store.rules.is_anycast_cluster:  # see also `are_responses_routed_to_anycast_peer`
             open_states = {branch.state for branch in fork.branches} - {FINAL_RESPONSE_RECEIVED}
-            must_wait = open_states == {CALLING} and may_anycast_peer_have_all_traffic(dialog)
+            if open_states == {PROCEEDING} and not any(branch.ringing_since for branch in fork.branches):
+                # The post-dial delay has expired, but the 180, and the call's end, may have gone to the peer.
+                must_wait = self.dialog_store.is_isolated() and must_wait_for_487_at_ring_timeout(dialog)
+            else:
+                must_wait = open_states == {CALLING} and may_anycast_peer_have_all_traffic(dialog)
         elif self._is_handled_by_other_worker(fork, dialog):
             return True
         else:
