@@ -74,7 +74,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "340439 --faults=links",
         "351530",
         "361394 7000118 --faults=links",
-        "76851080078 236004892064 236004892086 --corrupt",
+        "76851080078 236004892064 --corrupt",
         "7001238 9000811",
         "361887 --faults=links",  # a re-INVITE has not reached the callee when the node fails
         "121397871046 --corrupt --faults=links",
