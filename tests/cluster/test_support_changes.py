@@ -212,7 +212,7 @@ def test_erasure_reaches_a_node_that_was_down_and_one_that_is_restored(pair, tmp
         source.backup(old)
     report = json.loads(run(pair.active, "user", "remove", aor, "--erase", "--json"))
     assert any("cdr.jsonl" in sentence for sentence in report["remains"])
-    assert pair.active.ctl("history", about=aor)["events"] == []
+    wait_for(lambda: not pair.active.ctl("history", about=aor)["events"])  # the removal's own event is still queued
     for is_restored in (False, True):
         if is_restored:
             pair.standby.stop()
