@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from loadtests.nodes.servers import wait_for
 from sipherd.demo import population
 from sipherd.demo.account_phone import AccountPhone
 from sipherd.demo.configuration import DATABASE_FILE
@@ -159,5 +160,5 @@ def test_kept_demo_survives_failovers_and_ctrl_c_leaves_nothing(tmp_path):
             assert (demo.communicate(timeout=60)[1], demo.returncode) == ("", 0)
         finally:
             demo.kill()
-    assert list_session_processes(demo.pid) == []
+    wait_for(lambda: not list_session_processes(demo.pid))  # a killed process exits only once it is scheduled
     assert not list(tmp_path.iterdir())
