@@ -88,6 +88,8 @@ from proxy.limits.bounds import MAX_DIALOG_LEGS
 
 _DEFERRED_MESSAGE_RETRY_MS: Final = 30_000
 _2XX_RETENTION_MS: Final = 35_000  # 64*T1, and the next sweeps
+# From a timeout until the failure that its CANCEL causes: the nodes' clocks differ, and the CANCEL may be sent 4 times.
+_FAILURE_DELAYS_AFTER_CANCEL_MS: Final = range(-250, 4_000)
 MAX_DIALOG_TABLE_FILL_FRACTION: Final = 0.9  # of the dialog table; the rest is left for calls
 STATUS_REQUEST_TERMINATED: Final = 487
 _CLOCK_STEP_HALVES: Final = Struct("<II")
@@ -384,13 +386,19 @@ def _copy_ended_by_failure_response(
     `unmatched` is that response. The result is None if the call was answered or is already known to
     have ended. It is also None for this server's own INVITE to a transfer target, because no caller has got the
     response, and the server may have tried again with credentials or another gateway.
+
+    A failure just after a timeout does not replace it. It is the callee's response to the CANCEL of that timeout, and
+    the caller has probably got the timeout's response first. The end stays inferred.
     """
     flags = read_flags(payload)
     if flags & layout.FLAG_HAS_BRIDGE_STATE:
         return None
-    may_be_ended = read_state(payload) != DialogState.DELETED or flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT
-    if read_answered_ms(payload) or not may_be_ended:
+    if read_answered_ms(payload):
         return None
+    if read_state(payload) == DialogState.DELETED:
+        delay_ms = unmatched.steady_time_ms - read_steady_end_ms(payload)
+        if not flags & layout.FLAG_END_INFERRED_FROM_TIMEOUT or delay_ms in _FAILURE_DELAYS_AFTER_CANCEL_MS:
+            return None
     for name in (REJECTED_BY_FIELD, REJECTION_PHRASE_FIELD):
         payload = copy_with_optional_field(payload, name, b"")
     draft = bytearray(payload)

@@ -20,6 +20,8 @@ from tests.simulation.nodes.link_faults import LINK_FAULTS
 from tests.simulation.nodes.relay_faults import RELAY_FAULTS
 from tests.support.sizes import sized
 
+ANYCAST_SPLITS = "--corrupt --layout=anycast --faults=unplug,flap,split,stranded"
+
 
 @pytest.fixture(scope="module")
 def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
@@ -102,6 +104,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "9000510",  # the transferee hangs up while the call's anycast node has missed the end of the transfer
         "236004892086 --corrupt",  # a flapping link loses each CANCEL that is passed to the call's anycast node
         "14000016 --corrupt --layout=anycast",  # the post-dial delay expires on an unplugged node
+        f"14000173 14000206 {ANYCAST_SPLITS}",  # the peer forwards the 487 that follows a timeout's CANCEL
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

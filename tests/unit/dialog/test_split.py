@@ -272,6 +272,20 @@ def test_failure_forwarded_by_the_other_node_replaces_a_timeout(pair, cseq, bran
     assert pair.billed() == [(code, 0.0)]
 
 
+@pytest.mark.parametrize(("delay_s", "code"), [(0, 480), (3, 480), (5, 487)])
+def test_response_to_the_cancel_of_a_timeout_does_not_replace_that_timeout(pair, delay_s, code):
+    """A later 487 shows that the node's own messages were lost, and that the caller has cancelled."""
+    pair.split()
+    pair.ring()
+    pair.wait(23)
+    pair.time_out(pair.one)
+    pair.wait(delay_s)
+    pair.two.tracker.on_invite_failure_without_dialog(response(487), b"z9hG4bKx")
+    pair.heal(1, 12)
+    last = max(pair.cdrs, key=rank_duplicate_cdr)
+    assert (last["code"], "inferred" in last) == (code, code == 480)
+
+
 def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
     pair.split()
     pair.ring()

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.billing.last_seen import on_answer_retransmitted
+from proxy.dialog.billing.rejection_sources import REJECTED_NO_ANSWER
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
     FLAG_CDR_WRITE_STARTED,
@@ -18,6 +19,7 @@ from proxy.dialog.encoding.optional_fields import (
     FORWARDED_BY_FIELD,
     GATEWAYS_TRIED_FIELD,
     INVOICE_NUMBERS_FIELD,
+    REJECTED_BY_FIELD,
     REJECTION_PHRASE_FIELD,
 )
 from proxy.dialog.feature_state.parallel_forwards import assign_callee
@@ -60,6 +62,7 @@ if TYPE_CHECKING:
 
 EMPTY_BYTES = b""
 _MAX_DIALOG_IDS_PER_RESPONSE = 4  # limited, because the callee could add any number of them
+_MIN_TIMEOUT_MS = 1_000  # an earlier CANCEL is the caller's
 
 
 def track_stateless_response(call_tracker: CallTracker, response: Message, source: Address, listener: int) -> None:
@@ -90,7 +93,10 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
         if not dialog.gateways_tried:  # the other node has gone on from a phone, perhaps to another number
             dialog.queue_optional_field_for_next_write(INVOICE_NUMBERS_FIELD, EMPTY_BYTES)
     if status >= 300:
-        dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
+        if status == 487 and _may_peer_have_timed_out(dialog):
+            dialog.queue_optional_field_for_next_write(REJECTED_BY_FIELD, REJECTED_NO_ANSWER)  # an inferred end
+        else:
+            dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
         dialog.queue_optional_field_for_next_write(REJECTION_PHRASE_FIELD, response.reason[:MAX_CDR_FIELD_BYTES])
         dialog.on_failure(status)
         return
@@ -110,6 +116,11 @@ def track_stateless_response(call_tracker: CallTracker, response: Message, sourc
     sent_cseq = cseq + cseq_offset_from_record_route(response) if stored is None else stored.cseq
     if sent_cseq > cseq:
         store_cseq_offset_of_initial_invite(dialog, response.to_tag, cseq, sent_cseq)
+
+
+def _may_peer_have_timed_out(dialog: Dialog) -> bool:
+    """Return True if an unreachable peer may have cancelled a call itself, and sent the caller another response."""
+    return dialog.store.may_lack_peer_changes() and dialog.store.wall_ms - dialog.created_ms >= _MIN_TIMEOUT_MS
 
 
 def _on_gateway_answer(call_tracker: CallTracker, dialog: Dialog, response: Message) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from proxy.core.cseq import read_cseq_offset
 from proxy.dialog.encoding.decoded import DialogRecord
-from proxy.dialog.encoding.layout import FLAG_ANSWER_INFERRED_FROM_BYE
+from proxy.dialog.encoding.layout import FLAG_ANSWER_INFERRED_FROM_BYE, FLAG_END_INFERRED_FROM_TIMEOUT
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.replication.deferred_messages import MessageAwaitingDialog, update_dialog_or_defer_message
 from proxy.dialog.replication.outcome_certainty import compare_dialog_copies_by_reliability
@@ -439,6 +439,26 @@ def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node:
         b"north south",
         south.message.request_uri[4:].partition(b"@")[0],
     ]
+
+
+@pytest.mark.parametrize(
+    ("state", "delay_s", "is_inferred"),
+    [(PEERS_RESYNC_PENDING, 4, True), (PEERS_RESYNC_PENDING, 0.5, False), (PEERS_IN_SYNC, 4, False)],
+    ids=["the peer may have timed out", "too early for a timeout", "peer in sync"],
+)
+def test_487_on_a_branch_of_an_unreachable_peer_does_not_prove_a_cancel(node: Node, state, delay_s, is_inferred):
+    north = node.dial("+4930")
+    record = node.dialog.encoded_record
+    (south,) = requests(node.answer(north, 503))
+    forget_call(node)
+    store = node.takeover.dialog_store
+    store.commit_record(node.key, 0, record)
+    store.rules = DialogTrackingSettings(replicated=True, is_anycast_cluster=True)
+    set_peer_state(node.cluster, state)
+    node.advance(delay_s)
+    assert summary(node.answer(south, 487)) == ["487"]
+    assert node.record.end_reason == (EndReason.FAILED if is_inferred else EndReason.CANCELLED)
+    assert node.dialog.has_flag(FLAG_END_INFERRED_FROM_TIMEOUT) == is_inferred
 
 
 @pytest.mark.parametrize(
