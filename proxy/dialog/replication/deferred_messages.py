@@ -33,7 +33,7 @@ from functools import partial
 from struct import Struct
 from typing import Final, NamedTuple
 
-from proxy.dialog.billing.answering_gateway import with_answering_gateway_last
+from proxy.dialog.billing.answering_gateway import with_route_of_answer
 from proxy.dialog.billing.call_end import CallEnd, observe_end
 from proxy.dialog.billing.clock_steps import decode_clock_step, encode_clock_step, read_system_clock_jump_ms
 from proxy.dialog.dialog import Dialog, make_dialog
@@ -329,7 +329,7 @@ def _copy_updated_for_late_message(dialog: Dialog, unmatched: MessageAwaitingDia
         draft = _copy_updated_for_ack_or_bye(store, unmatched, payload)
     if draft is None:
         return None
-    updated = with_answering_gateway_last(bytes(draft))
+    updated = with_route_of_answer(bytes(draft))
     for name, read_time_ms in (
         (CLOCK_ADJUSTMENT_AT_CALL_ANSWER_FIELD, read_answered_ms),
         (CLOCK_ADJUSTMENT_AT_CALL_END_FIELD, read_ended_ms),

@@ -105,6 +105,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "236004892086 --corrupt",  # a flapping link loses each CANCEL that is passed to the call's anycast node
         "14000016 --corrupt --layout=anycast",  # the post-dial delay expires on an unplugged node
         f"14000173 14000206 {ANYCAST_SPLITS}",  # the peer forwards the 487 that follows a timeout's CANCEL
+        f"14000187 {ANYCAST_SPLITS}",  # the phone has answered through the peer, and voicemail is called too
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

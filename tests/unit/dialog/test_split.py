@@ -14,6 +14,7 @@ from proxy.dialog.billing.duplicate_cdrs import rank_duplicate_cdr
 from proxy.dialog.billing.last_seen import observe_lost_call
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding import layout
+from proxy.dialog.encoding.optional_fields import CALLED_NUMBER_FIELD, FAILED_ATTEMPTS_FIELD, GATEWAYS_TRIED_FIELD
 from proxy.dialog.encoding.tombstone import is_dialog_tombstone
 from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
@@ -284,6 +285,32 @@ def test_response_to_the_cancel_of_a_timeout_does_not_replace_that_timeout(pair,
     pair.heal(1, 12)
     last = max(pair.cdrs, key=rank_duplicate_cdr)
     assert (last["code"], "inferred" in last) == (code, code == 480)
+
+
+@pytest.mark.parametrize(
+    ("silent", "route"),
+    [
+        (b'{"destination":"192.0.2.2:5060"}', ("", "")),
+        (b'{"destination":"192.0.2.3:5060"}', ("north box", "+4930")),
+        (b'{"destination":"192.0.2.2:5060","code":486}', ("north box", "+4930")),
+        (b'{"gateway":"north","destination":"192.0.2.2:5060"}', ("box north", "+4930")),
+    ],
+    ids=["this phone", "another phone", "a phone that has rejected the call", "this gateway"],
+)
+def test_cdr_has_the_route_of_a_callee_that_was_given_up_but_has_answered_through_the_peer(pair, silent, route):
+    pair.split()
+    pair.ring()
+    pair.answer(pair.two)
+    pair.wait(12)
+    pair.hang_up(pair.two)
+    for name, value in (
+        (FAILED_ATTEMPTS_FIELD, b"[%b]" % silent),
+        (GATEWAYS_TRIED_FIELD, b"north box"),
+        (CALLED_NUMBER_FIELD, b"+4930"),
+    ):
+        pair.one.dialog().set_optional_field(name, value)
+    pair.heal(1, 12)
+    assert [(cdr["gateways"], cdr["number"]) for cdr in pair.cdrs] == [route]
 
 
 def test_call_that_also_reached_voicemail_keeps_its_first_answer(pair):
