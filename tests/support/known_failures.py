@@ -35,6 +35,12 @@ KNOWN_FAILURES = (
         "an anycast node is cut off just after the INVITE of a transfer, which its peer does not continue",
     ),
     KnownFailure(
+        {14000139: 1},
+        "nodes --corrupt --faults=unplug,flap,split,stranded --layout=anycast",
+        "the call was answered",
+        "an anycast node loses its traffic seconds after its peer, and times out a transfer whose 2xx goes to the peer",
+    ),
+    KnownFailure(
         {8001131: 1, 9100449: 1},
         "billing --replays",
         "but its CDR says",

@@ -82,14 +82,22 @@ def print_trace(simulation: Simulation, violations: list[Violation], is_full: bo
             print(line + ("\n" + data.decode() if is_full and data else ""))
 
 
-def main() -> int:
-    options, machine = parse_arguments(), Machine()
-    faults = tuple(FAULTS) if options.faults is None else parse_names(options.faults)
+def format_simulation_name(options: argparse.Namespace) -> str:
+    """Return the simulation with its options, as the list of known failures names it."""
     name = "nodes --corrupt" if options.corrupt else "nodes"
     if options.faults is not None:
         name += f" --faults={options.faults}"
     if options.kinds != tuple(CALL_SCENARIOS):
         name += f" --kinds={','.join(options.kinds)}"
+    if options.layout:
+        name += f" --layout={options.layout}"
+    return name
+
+
+def main() -> int:
+    options, machine = parse_arguments(), Machine()
+    faults = tuple(FAULTS) if options.faults is None else parse_names(options.faults)
+    name = format_simulation_name(options)
     totals: Counter[str] = Counter()
     gc.freeze()
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None) as directory, machine.installed():

@@ -151,7 +151,7 @@ def missing_cdr_count(simulate):
 def test_only_a_listed_failure_is_expected_and_it_is_still_reported(
     simulate, missing_cdr_count, seed, unlisted_count, faults, violation, option, status
 ):
-    listed = ({seed: missing_cdr_count - unlisted_count}, f"nodes --faults={faults}", violation)
+    listed = ({seed: missing_cdr_count - unlisted_count}, f"nodes --faults={faults} --layout=vip", violation)
     result = simulate_without_cdrs(simulate, [listed], option)
     assert result.returncode == status, result.stdout + result.stderr
     assert ": CDR missing" in result.stdout
