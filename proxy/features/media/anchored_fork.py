@@ -149,9 +149,12 @@ class SdpRewritingFork(Fork):
     def discard_failure_responses(self) -> None:
         """Discard the branches' stored failure responses. For an in-dialog request, also undo its
         rejected SDP offer at the media relay.
+
+        A re-INVITE that `discard_without_sending` has detached from its dialog is not rejected. Another node continues
+        it, and a rollback would overwrite that node's session in the dialog record (rule R23).
         """
         Fork.discard_failure_responses(self)
-        if self.is_in_dialog:
+        if self.is_in_dialog and not (self.is_invite and self.dialog_observer is None):
             self.legs.roll_back_offer(self.original_request)
 
     # -- responses ----------------------------------------------------------------------------

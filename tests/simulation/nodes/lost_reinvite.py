@@ -1,7 +1,7 @@
 """Fails the active node after a re-INVITE in B2BUA mode has got 100 Trying, but has not reached the other party.
 
-Its sender no longer retransmits it, so the new node must send it again. The fault `move` still finds violations, also
-if the 100 is delayed instead: the move of the media overtakes a re-INVITE that has had no response.
+Its sender no longer retransmits it, so the new node must send it again. After the fault `move`, the old node is still
+running, and must leave the pending offer in the dialog record, so that the media move waits for its answer.
 
 PYTHONHASHSEED=0 python -m tests.simulation.nodes.lost_reinvite [--seeds 3] [--step 0.1] [--trace]
 """

@@ -280,6 +280,11 @@ def test_b2bua_reinvite_that_has_got_100_trying_is_sent_again_by_the_new_node(si
     assert (json.loads(result.stdout.splitlines()[-1])["problems"] == 0) == is_resumed, result.stdout + result.stderr
 
 
+def test_old_holder_leaves_the_offer_of_a_reinvite_that_the_new_node_continues(simulate):
+    result = simulate("--faults=move", sized("--step=0.2", full="--step=0.05"), module="lost_reinvite")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_switch_reboot_drops_no_call_that_is_being_put_on_hold(simulate):
     result = simulate(*sized([], full=["--step=0.004", "--seeds=3"]), module="switch_reboot")
     assert result.returncode == 0, result.stdout + result.stderr
