@@ -61,6 +61,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--habits", type=parse_habits, default=(), help="with links or relays: " + ", ".join(Habit))
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
+    parser.add_argument("--b2bua", action="store_true", help="those calls use B2BUA mode")
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")
     parser.add_argument("--no-moves", action="store_true", help="the control: calls stay on a relay that has failed")
     parser.add_argument("--trace", action="store_true", help="print the failed calls' messages")
@@ -104,7 +105,7 @@ def main() -> int:
         for seed in (seed for seeds in options.seeds for seed in seeds):
             scenario = Scenario.from_seed(seed, faults)
             scenario = replace(scenario, kinds=options.kinds, hidden_share=options.hidden, habits=options.habits)
-            scenario = replace(scenario, moves_calls=not options.no_moves)
+            scenario = replace(scenario, moves_calls=not options.no_moves, is_b2bua=options.b2bua)
             if options.layout:
                 scenario = replace(scenario, is_anycast=options.layout == "anycast")
             if options.short:

@@ -60,6 +60,7 @@ class Scenario:
     workers: int
     kinds: tuple[str, ...] = tuple(CALL_SCENARIOS)
     hidden_share: float = 0.25
+    is_b2bua: bool = False  # for the calls with topology hiding
     is_short: bool = False
     has_witness: bool = False
     router_probes: tuple[str, ...] = ()  # those to which the router responds
@@ -135,7 +136,8 @@ class Simulation:
         self._lossy_periods: list[tuple[float, float]] = []  # the outages in which most packets got through
 
     def _build_policy(self) -> str:
-        return setup.build_policy("" if self.scenario.has_service else basic_provider_policy())
+        policy = setup.build_policy("" if self.scenario.has_service else basic_provider_policy())
+        return policy.replace("request.hide_topology()", "request.b2bua()") if self.scenario.is_b2bua else policy
 
     def run(self) -> audit.AuditResult:
         """Run the scenario, and audit the calls and the nodes."""

@@ -19,15 +19,18 @@ from proxy.core.cseq import (
 from proxy.core.forwarding import ForwardingState
 from proxy.dialog.dialog import NOT_YET_REPLICATED_SENTINEL, Dialog
 from proxy.dialog.legs.cseq_shift import (
+    allocate_cseq,
     cseq_before_forwarding,
     find_raised_bye_cseq,
     is_after_gap,
+    is_cseq_uncertain,
     note_raised_bye_cseq,
     set_initial_cseq_shift,
     skip_peer_cseqs,
     translate_cseq_for_forwarding,
 )
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
+from proxy.dialog.timers.deadlines import KEEPALIVE_FLAGS
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.header_ids import CSEQ
@@ -104,6 +107,20 @@ def raise_bye_cseq(forwarding_state: ForwardingState, dialog: Dialog, may_be_ret
     if raised:
         increase_cseq(forwarding_state, raised - received_cseq)
         _use_separate_via_branch(forwarding_state, raised)  # a peer may forward a retransmission without the gap
+    elif not may_be_retransmission:
+        _skip_overdue_ping(forwarding_state, dialog)
+
+
+def _skip_overdue_ping(bye: ForwardingState, dialog: Dialog) -> None:
+    """Leave the CSeq gap that an overdue ping would have left, because the call's previous node may have sent it.
+
+    The BYE keeps its Via branch, so it is still a retransmission if that node has forwarded it (RFC 3261 §17.2.3).
+    """
+    is_overdue = dialog.is_live and dialog.has_flag(KEEPALIVE_FLAGS) and 0 < dialog.next_check_at <= dialog.store.wall
+    if is_overdue and dialog.has_leg() and is_cseq_uncertain(dialog.recipient()):
+        cseq = dialog.recipient().update(allocate_cseq, bye.message.cseq)
+        if cseq:
+            increase_cseq(bye, cseq - bye.message.cseq)
 
 
 def _needs_bye_gap(dialog: Dialog, may_be_retransmission: bool) -> bool:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from proxy.cluster.sharing_tags import NODE_ID_BITS_IN_TAG_EPOCH
+from proxy.dialog.dialog import Dialog
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
 from proxy.dialog.states import DialogEvent, EndReason
+from proxy.dialog.timers.deadlines import OPTIONS_PING_FLAGS
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC, PEERS_RESYNC_PENDING
 from sipherd.testing.fake_worker import Sent
 from tests.support.cluster.peer_states import set_peer_state
@@ -160,3 +162,38 @@ def test_bye_that_a_peer_has_forwarded_before_an_outage_gets_no_gap(node: Node, 
     (bye,) = requests((node.repeat_follow_up if is_retransmitted else node.follow_up)(answer, "BYE"), "BYE")
     assert (bye.message.cseq > last_cseq + 10_000) != is_retransmitted
     assert all(each.data == bye.data for each in forwarded)
+
+
+def schedule_ping(call: Dialog, due_at: int) -> bool:
+    call.flags |= OPTIONS_PING_FLAGS
+    call.next_check_at = due_at
+    return True
+
+
+@pytest.mark.parametrize(
+    ("ping_in_s", "state", "has_gap"),
+    [(-1, PEERS_RESYNC_PENDING, True), (5, PEERS_RESYNC_PENDING, False), (-1, PEERS_IN_SYNC, False)],
+    ids=["overdue", "not due", "peer in sync"],
+)
+def test_bye_skips_the_cseq_of_a_ping_that_the_previous_node_may_have_sent(node: Node, ping_in_s, state, has_gap):
+    """That node may have forwarded the BYE instead, so the Via branch must stay."""
+    answer = connect_and_sync(node)
+    node.dialog.update(schedule_ping, node.world.worker.wall + ping_in_s)
+    replica = node.dialog.encoded_record
+
+    def forward_in_new_worker() -> Sent:
+        node.crash()
+        node.takeover.worker_started_ms = 0  # the worker of another node, which has been running all along
+        (bye,) = requests(node.repeat_follow_up(answer, "BYE"), "BYE")
+        return bye
+
+    (first,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    node.takeover.dialog_store.commit_record(node.key, node.dialog.cas_token, replica)
+    set_peer_state(node.cluster, state)
+    take_over(node)
+    second = forward_in_new_worker()
+    assert second.message.cseq - first.message.cseq == (1_021 if has_gap else 0)
+    assert second.message.branch == first.message.branch
+    assert forward_in_new_worker().data == second.data
+    (response,) = responses(node.answer(first, 200))
+    assert response.message.cseq == first.message.cseq
