@@ -1,85 +1,36 @@
 """Parsing time must be linear in the input size, or one datagram could stall a worker.
 
-The tests compare the times of a small and a large input, so machine speed does not matter.
+The test compares the instructions for a small and a large input, so the machine's speed and load do not matter.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from contextlib import suppress
+import re
+import shutil
+import subprocess
+import sys
 
 import pytest
 
-from proxy.errors import BadMessage
-from proxy.sip.address import Address
-from proxy.sip.digest_client import parse_challenge
-from proxy.sip.message import parse
-from proxy.sip.parse_error_response import build_parse_error_response
-from proxy.sip.sdp import parse_message_sdp
+from loadtests.nodes.servers import PROJECT_ROOT
+from tests.hostile import large_inputs
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.optimised,
+    pytest.mark.skipif(not shutil.which("valgrind"), reason="valgrind is missing"),
+]
 
 SMALL_BYTES = 8_400  # already over the header line limit, like the large input
 SIZE_RATIO = 7  # size ratio of the large input
-MAX_TIME_RATIO = 3 * SIZE_RATIO  # allowed time ratio; quadratic growth would be its square
-SOURCE = Address.parse(b"198.51.100.66", 40_000)
+MAX_COST_RATIO = 1.5 * SIZE_RATIO  # quadratic growth would be the square of the size ratio
 
 
-def message(line: bytes, body: bytes = b"") -> bytes:
-    lines = [
-        b"INVITE sip:bob@example.com SIP/2.0",
-        b"Via: SIP/2.0/UDP 192.0.2.66:5060;branch=z9hG4bK1",
-        b"From: <sip:mallory@example.com>;tag=1",
-        b"To: <sip:bob@example.com>",
-        b"Call-ID: 1",
-        b"CSeq: 1 INVITE",
-        line,
-        b"Content-Length: %d" % len(body),
-    ]
-    return b"\r\n".join([*lines, b"", body])
-
-
-def parse_or_reject(data: bytes) -> None:
-    """Parse a message and its SDP, or build the error response."""
-    try:
-        parse_message_sdp(parse(data))
-    except BadMessage as error:
-        build_parse_error_response(data, error, SOURCE)
-
-
-def message_with_body(body: bytes, kind: bytes = b"application/sdp") -> bytes:
-    return message(b"Content-Type: " + kind, body)
-
-
-def codecs(size: int) -> bytes:
-    half = size // 2
-    names = b"a=rtpmap:96 opus/48000\n" * (half // 23)
-    return message_with_body(b"m=audio 4000 RTP/AVP" + b" 96" * (half // 3) + b"\n" + names)
-
-
-INPUTS: dict[str, tuple[Callable[[bytes], object], Callable[[int], bytes]]] = {
-    "white space": (parse_or_reject, lambda size: message(b"Subject: a" + b"\t" * size + b"b")),
-    "folds": (parse_or_reject, lambda size: message(b"Subject: a" + b"\r\n b" * (size // 4))),
-    "quoted pairs": (parse_or_reject, lambda size: message(b'Subject: "' + b"\\\1" * (size // 2) + b'"')),
-    "codecs": (parse_or_reject, codecs),
-    "streams": (parse_or_reject, lambda size: message_with_body(b"m=audio 1 RTP/AVP 1\n" * (size // 20))),
-    "parts": (parse_or_reject, lambda size: message_with_body(b"--x\r\n" * (size // 5), b"multipart/mixed;boundary=x")),
-    "a challenge's name": (parse_challenge, lambda size: b"Digest " + b"a" * size),
-    "a challenge's space": (parse_challenge, lambda size: b"Digest a" + b"\t" * size),
-}
-
-
-def seconds(read: Callable[[bytes], object], data: bytes) -> float:
-    """Return the shortest CPU time of five runs."""
-    times = []
-    for _ in range(5):
-        before = time.thread_time()
-        with suppress(BadMessage):
-            read(data)
-        times.append(time.thread_time() - before)
-    return min(times)
-
-
-@pytest.mark.parametrize("name", INPUTS)
-def test_parse_time_grows_linearly(name):
-    read, build = INPUTS[name]
-    assert seconds(read, build(SIZE_RATIO * SMALL_BYTES)) < MAX_TIME_RATIO * seconds(read, build(SMALL_BYTES))
+def test_parse_time_grows_linearly(tmp_path):
+    profile = tmp_path / "profile"
+    valgrind = "valgrind", "-q", "--tool=callgrind", "--dump-before=getppid", "--combine-dumps=yes"
+    program = sys.executable, "-m", large_inputs.__name__, str(SMALL_BYTES), str(SIZE_RATIO * SMALL_BYTES)
+    subprocess.run([*valgrind, f"--callgrind-out-file={profile}", *program], cwd=PROJECT_ROOT, check=True)
+    counts = [*map(int, re.findall(r"(?m)^summary: (\d+)", profile.read_text()))]
+    for name, small, large in zip(large_inputs.INPUTS, counts[1::4], counts[3::4], strict=True):
+        assert large < MAX_COST_RATIO * small, name
