@@ -72,13 +72,18 @@ class Phone:
             packet = ReceivedSipMessage(data)
             if packet.status and packet.status in skip and packet.status != status:
                 continue
-            expected = (not method or packet.method == method) and packet.status == status
-            if not expected and data in self.seen_datagrams:
+            if data in self.seen_datagrams:
                 continue
             self.seen_datagrams.add(data)
+            expected = (not method or packet.method == method) and packet.status == status
             assert expected, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
             return packet
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
+
+    def expect_retransmission(self, original: ReceivedSipMessage) -> None:
+        """Assert that the next message is an exact copy of one that `expect` has returned."""
+        self.seen_datagrams.remove(original.data)
+        assert self.expect(original.status, original.method).data == original.data
 
     def receive_matching(
         self, predicate: Callable[[ReceivedSipMessage], object], timeout: float = WAIT_TIMEOUT_S

@@ -99,10 +99,8 @@ def expect_failure(phone, invite):
 
 def accept_registration(carrier, username):
     challenge = 'WWW-Authenticate: Digest realm="north", nonce="1"\r\n'
-    request = first = carrier.expect(method="REGISTER")
-    carrier.respond(first, 401, "Unauthorized", headers=challenge)
-    while request.get("CSeq") == first.get("CSeq"):  # it may have been retransmitted before this test read it
-        request = carrier.expect(method="REGISTER")
+    carrier.respond(carrier.expect(method="REGISTER"), 401, "Unauthorized", headers=challenge)
+    request = carrier.expect(method="REGISTER")
     assert f'username="{username}"' in request.get("Authorization")
     carrier.respond(request, 200, "OK", headers="Expires: 600\r\n")
 

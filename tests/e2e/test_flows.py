@@ -55,11 +55,11 @@ def test_retransmitted_invite_is_absorbed(phone):
     alice.send(invite)
     received = bob.expect(method="INVITE")
     bob.respond(received, 180, "Ringing")
-    alice.expect(180, "INVITE")
+    ringing = alice.expect(180, "INVITE")
     bob.discard_received()  # discard timer A retransmissions on a slow machine
     for _ in range(3):
         alice.send(invite)
-        alice.expect(180, "INVITE")  # the last provisional response is resent (§17.2.1)
+        alice.expect_retransmission(ringing)  # the last provisional response is resent (§17.2.1)
     bob.expect_nothing(0.3)
     bob.respond(received, 486, "Busy Here")
     final = alice.expect(486, "INVITE")
@@ -76,15 +76,15 @@ def test_invite_is_retransmitted_until_callee_responds(phone):
     invite = alice.build_invite("bob")
     alice.send(invite)
     alice.expect(100, skip=())
-    first = bob.expect(method="INVITE")
-    second, third = bob.expect(method="INVITE"), bob.expect(method="INVITE")
-    assert first.data == second.data == third.data
-    bob.respond(third, 180, "Ringing")
+    received = bob.expect(method="INVITE")
+    for _ in range(2):
+        bob.expect_retransmission(received)
+    bob.respond(received, 180, "Ringing")
     alice.expect(180, "INVITE")
     alice.cancel(invite)
     alice.expect(200, "CANCEL")
     bob.respond(bob.expect(method="CANCEL"), 200, "OK")
-    bob.respond(third, 487, "Request Terminated")
+    bob.respond(received, 487, "Request Terminated")
     alice.send_ack_for_failure(invite, alice.expect(487, "INVITE"))
     bob.expect(method="ACK")
 
@@ -95,9 +95,11 @@ def test_2xx_retransmissions_are_forwarded(phone):
     invite = alice.build_invite("bob")
     alice.send(invite)
     received = bob.expect(method="INVITE")
-    for _ in range(3):
+    bob.respond(received, 200, "OK", body=SAMPLE_AUDIO_SDP)
+    response = alice.expect(200, "INVITE")
+    for _ in range(2):
         bob.respond(received, 200, "OK", body=SAMPLE_AUDIO_SDP)
-        response = alice.expect(200, "INVITE")
+        alice.expect_retransmission(response)
     alice.send(alice.build_in_dialog_request("ACK", invite, response, 1))
     bob.expect(method="ACK")
     hang_up(alice, alice, bob, (invite, received, response))
