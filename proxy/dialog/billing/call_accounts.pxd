@@ -6,7 +6,7 @@ from proxy.dialog.encoding.header cimport has_flag, read_created_ms, read_state
 from proxy.dialog.view cimport DialogView
 from proxy.sip.grammar cimport contains_text
 
-cdef unsigned int FLAG_CALLER_ANONYMOUS, FLAG_RECORDER_LEG
+cdef unsigned int FLAG_CALLER_ANONYMOUS, FLAG_END_REQUESTED, FLAG_RECORDER_LEG
 cdef int _STATE_DELETED
 cdef bytes CALLED_USER_FIELD, CALLEES_FIELD, FORWARDED_BY_FIELD, FORWARDS_FIELD, INVOICE_NUMBERS_FIELD
 cdef bytes TRANSFEROR_FIELD, WITHHELD_FIELD

@@ -12,7 +12,7 @@ import orjson
 from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.encoding.fields import read_optional_field_value
 from proxy.dialog.encoding.header import has_flag, read_created_ms, read_state
-from proxy.dialog.encoding.layout import FLAG_CALLER_ANONYMOUS, FLAG_RECORDER_LEG
+from proxy.dialog.encoding.layout import FLAG_CALLER_ANONYMOUS, FLAG_END_REQUESTED, FLAG_RECORDER_LEG
 from proxy.dialog.encoding.optional_fields import (
     CALLED_USER_FIELD,
     CALLEES_FIELD,
@@ -84,11 +84,12 @@ def read_parties(call: DialogView) -> tuple[list[bytes], list[bytes], bool]:
 def select_live_calls(rows: list[tuple[bytes, bytes]], account: bytes) -> list[tuple[int, bytes, bytes]]:
     """Return the start in ms, key and record of those rows of the dialog table that are an account's live calls.
 
-    `account` is user@domain, @domain for a tenant, or empty for all calls.
+    `account` is user@domain, @domain for a tenant, or empty for all calls. A call that an operator has ended is not
+    live, even if its worker has yet to send the BYEs.
     """
     calls = []
     for key, record in rows:
-        is_live = read_state(record) != _STATE_DELETED and not has_flag(record, FLAG_RECORDER_LEG)
+        is_live = read_state(record) != _STATE_DELETED and not has_flag(record, FLAG_RECORDER_LEG | FLAG_END_REQUESTED)
         if is_live and (not account or (contains_text(record, account) and _belongs_to(record, account))):
             calls.append((read_created_ms(record), key, record))
     return calls

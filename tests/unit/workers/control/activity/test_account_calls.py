@@ -12,15 +12,17 @@ from loadtests.phones.wire import SAMPLE_AUDIO_SDP
 from proxy.dialog.billing.call_detail import format_cdr
 from proxy.dialog.view import DialogView
 from proxy.numbers.home import Home
+from proxy.shm.batch_scan import iter_batches
 from proxy.tracing.failed_calls import MAX_CALLS_PER_MINUTE, MAX_UNAUTHENTICATED_CALLS_PER_MINUTE, FailedCallRecorder
 from tests.support.features.service_site import ACME, GLOBEX, HOME, ServiceSite, list_invites
 from workers.cdrs.fields import read_calling_number
 from workers.cdrs.selection import parse_selection
 from workers.cdrs.terms import list_terms
 from workers.control.activity.events import list_account_events, list_accounts, list_call_events
-from workers.control.activity.live_calls import find_live_call, list_live_calls, search_live_calls
+from workers.control.activity.live_calls import find_ending_call, find_live_call, list_live_calls, search_live_calls
 from workers.control.activity.messages import read_call_messages
 from workers.control.commands import CommandRegistry
+from workers.control.commands.dialog_base import mark_dialog_for_termination
 from workers.control.event_text import format_event_sentence
 from workers.timekeeper.history import EventHistoryWriter
 from workers.tracer.kept_calls import KeptCallWriter
@@ -276,3 +278,12 @@ def test_search_finds_the_newest_live_calls_of_an_outside_number(site):
         site.dial(user, number)
     both, newest, part = (search_live_calls(site.dialogs, *each) for each in ((MOBILE, 9), (MOBILE, 1), ("555", 9)))
     assert ({call.caller for call in both}, newest, part) == ({ANN, BEN}, both[:1], [])
+
+
+def test_call_that_an_operator_has_ended_is_not_live_before_its_worker_acts(site):
+    site.dial(ANN, MOBILE)
+    [call], _ = list_live_calls(site.dialogs)
+    [key] = (key for batch in iter_batches(site.world.dialog_table.scan, 100) for key, _ in batch)
+    site.world.worker.dialog_tracker.get_dialog(key).update(mark_dialog_for_termination, 1)
+    assert (list_live_calls(site.dialogs), find_live_call(site.dialogs, call.call_id)) == (([], 0), None)
+    assert find_ending_call(site.dialogs, call.call_id) == call
