@@ -222,4 +222,5 @@ def test_erasure_reaches_a_node_that_was_down_and_one_that_is_restored(pair, tmp
         if not is_restored:
             wait_for(lambda: not find_traces())
             wait_for(lambda: not any(node.ctl("history", about=aor)["events"] for node in pair.nodes))
-    assert {each["id"] for node in pair.nodes for each in read_log(node, account=aor)} == {""}
+    # The change log is copied independently of the users.
+    wait_for(lambda: {each["id"] for node in pair.nodes for each in read_log(node, account=aor)} == {""})
