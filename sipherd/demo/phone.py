@@ -34,6 +34,11 @@ class SipMessage:
         """The URI in Contact."""
         return self["Contact"].rpartition("<")[2].partition(">")[0]
 
+    @property
+    def transaction_key(self) -> tuple[str, str]:
+        """The branch of the top Via, and the method (RFC 3261 §17.1.3)."""
+        return match[1] if (match := re.search(r";branch=([^;,\s]+)", self["Via"])) else "", self.method
+
     def __getitem__(self, name: str) -> str:
         names = name.lower(), _COMPACT_NAMES.get(name)
         return ", ".join(str(value) for key, value in self._headers.items() if key.lower() in names)
@@ -64,7 +69,7 @@ class Phone(asyncio.DatagramProtocol):
         self._server = server
         self._tag = secrets.token_hex(4)
         self._registration: PhoneDialog | None = None
-        self._pending: dict[tuple[str, str], asyncio.Future[SipMessage]] = {}  # by Call-ID and CSeq
+        self._pending: dict[tuple[str, str], asyncio.Future[SipMessage]] = {}  # by `transaction_key`
         self._ended_calls: set[str] = set()
         self._callees_by_call_id: dict[str, list[str]] = {}  # the To header of each 2xx, the first one first
         self._tasks: set[asyncio.Task[object]] = set()
@@ -80,7 +85,7 @@ class Phone(asyncio.DatagramProtocol):
     def _on_message(self, message: SipMessage) -> None:
         if message.status == 200 and message.method == "INVITE":
             self._on_answer(message)
-        if message.status >= 200 and (result := self._pending.pop((message["Call-ID"], message["CSeq"]), None)):
+        if message.status >= 200 and (result := self._pending.pop(message.transaction_key, None)):
             result.set_result(message)
         elif message.method and not message.status:
             self._start_task(self._on_request(message))
@@ -183,8 +188,7 @@ class Phone(asyncio.DatagramProtocol):
         self, data: bytes, transmissions: int = _MAX_TRANSMISSIONS, interval_s: float = _T1_S
     ) -> SipMessage | None:
         """Send a request until its final response, and return that; None after the last transmission."""
-        request = SipMessage(data)
-        key = request["Call-ID"], request["CSeq"]
+        key = SipMessage(data).transaction_key
         result: asyncio.Future[SipMessage] = asyncio.get_running_loop().create_future()
         self._pending[key] = result
         for _ in range(transmissions):

@@ -1,11 +1,14 @@
 """`sipherd demo` keeps its calls, cleans up, and objects to each kind of loss."""
 
+import asyncio
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
+from sipherd.demo.phone import Phone, PhoneDialog
 from sipherd.demo.results import DemoResults
 from tests.support.servers.process_harness import SOURCES
 
@@ -35,3 +38,18 @@ def test_any_loss_fails_the_demo(loss):
     results = DemoResults(["a"], 1, 1.5, [2.0], True, [CDR])
     assert results.is_success
     assert not results._replace(**loss).is_success
+
+
+def test_phone_hangs_up_on_two_callees_of_one_call_at_once():
+    """Both BYEs have the same Call-ID and CSeq."""
+
+    async def hang_up_twice():
+        with closing(callee := Phone("callee", ("127.0.0.1", 9))):
+            address = (await callee.open_socket("127.0.0.1")).get_extra_info("sockname")
+            with closing(caller := Phone("caller", address)):
+                callee._server = (await caller.open_socket("127.0.0.1")).get_extra_info("sockname")
+                callee._ended_calls.add("forked")
+                legs = [PhoneDialog("<sip:a@x>;tag=a", f"<sip:b@x>;tag={tag}", "sip:b@x", "forked") for tag in "12"]
+                return await asyncio.gather(*(caller._request(leg, "BYE") for leg in legs))
+
+    assert [response["To"] for response in asyncio.run(hang_up_twice())] == ["<sip:b@x>;tag=1", "<sip:b@x>;tag=2"]
