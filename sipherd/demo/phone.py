@@ -37,7 +37,9 @@ class SipMessage:
     @property
     def transaction_key(self) -> tuple[str, str]:
         """The branch of the top Via, and the method (RFC 3261 §17.1.3)."""
-        return match[1] if (match := re.search(r";branch=([^;,\s]+)", self["Via"])) else "", self.method
+        match = re.search(r";branch=([^;,\s]+)", self["Via"])
+        branch = match[1] if match else ""
+        return branch, self.method
 
     def __getitem__(self, name: str) -> str:
         names = name.lower(), _COMPACT_NAMES.get(name)
