@@ -1,4 +1,4 @@
-"""What support staff change on a pair with the service, whose nodes each have their own database and no carrier."""
+"""Changes by support staff on a pair that runs the service, with a database per node and no carrier at first."""
 
 from __future__ import annotations
 
