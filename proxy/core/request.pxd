@@ -57,7 +57,7 @@ cdef class ServerRequest(PolicyRunner):
     cdef public bint is_transfer_invite
     cdef public bytes verified_caller_uri
     cdef public list aors_tried_in_redirects
-    cdef bytes policy_wait_key
+    cdef bytes stored_request_key
     cdef Uri _uri
     cdef dict _values_stored_by_policy
     cdef init_request(self, WorkerContext worker, Message message, Address source, int listener)
@@ -98,7 +98,7 @@ cdef class ServerRequest(PolicyRunner):
     @cython.locals(feature=Feature)
     cdef _report_policy_wait(self, Fork fork)
     @cython.locals(feature=Feature)
-    cdef _end_policy_wait(self)
+    cdef _remove_stored_request(self)
     cdef on_bad_message(self, object error)
     @cython.locals(observer=DialogObserver)
     cpdef _reply_with_error(self, int status, str reason, bytes headers=*)

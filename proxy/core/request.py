@@ -122,7 +122,7 @@ class ServerRequest(PolicyRunner):
         self.branch_count_before_last_relay = 0  # number of branches before the latest `relay()`
         # status to send if the policy does nothing else, e.g. no gateway
         self.fallback_response_status = 0
-        self.policy_wait_key = EMPTY_BYTES  # of a stored fallback response or re-INVITE
+        self.stored_request_key = EMPTY_BYTES  # of a stored fallback response or re-INVITE
         self.rejected_by = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.failure_cause = EMPTY_BYTES  # set just before a rejection whose cause `rejected_by` does not show
         self.forwarded_by: User | None = None  # the user who redirected or transferred the call
@@ -202,18 +202,18 @@ class ServerRequest(PolicyRunner):
         if (
             fork.is_invite
             and (fork.is_in_dialog or fork.dialog_observer is None)
-            and not (self.final_status or fork.final_status or self.dropped or self.policy_wait_key)
+            and not (self.final_status or fork.final_status or self.dropped or self.stored_request_key)
             and not self._would_be_lost_on_crash()  # otherwise the caller still retransmits
         ):
             for feature in self.worker.features.hooks_for_on_policy_suspended_after_failure:
-                self.policy_wait_key = feature.on_policy_suspended_after_failure(fork) or self.policy_wait_key
+                self.stored_request_key = feature.on_policy_suspended_after_failure(fork) or self.stored_request_key
 
-    def _end_policy_wait(self) -> None:
+    def _remove_stored_request(self) -> None:
         """Have the features remove the fallback response or the re-INVITE that they have stored, if any."""
-        if self.policy_wait_key:
+        if self.stored_request_key:
             for feature in self.worker.features.hooks_for_on_policy_resumed_after_failure:
-                feature.on_policy_resumed_after_failure(self.policy_wait_key)
-            self.policy_wait_key = EMPTY_BYTES
+                feature.on_policy_resumed_after_failure(self.stored_request_key)
+            self.stored_request_key = EMPTY_BYTES
 
     def on_bad_message(self, error: BadMessage) -> None:
         """Send an error response because `BadMessage` was raised while the policy ran, for example
@@ -509,7 +509,7 @@ class ServerRequest(PolicyRunner):
         fork, forwarding = self.fork, self.forwarding
         observer = self.worker.features.dialog_observer
         assert fork is not None
-        self._end_policy_wait()
+        self._remove_stored_request()
         if not fork.open_branch_count:  # otherwise this relay joins the running one
             self.branch_count_before_last_relay = len(fork.branches)
             fork.cancel_reason_headers = b""  # the Reason for cancelling the earlier branches
@@ -619,7 +619,7 @@ class ServerRequest(PolicyRunner):
         if self.forwarding.dialog is not None and not self.in_dialog:
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
-        self._end_policy_wait()
+        self._remove_stored_request()
         fork.end_with_status(status, self.worker.now)
 
     def on_request_moved_to_other_worker(self) -> None:
@@ -665,7 +665,7 @@ class ServerRequest(PolicyRunner):
         elif not self.in_dialog:
             # the dialog may have been created after the fork
             fork.dialog_observer = self.worker.features.dialog_observer
-        self._end_policy_wait()
+        self._remove_stored_request()
         had_response = fork.final_status != 0
         fork.forward_best_response(self.worker.now)
         if fork.is_invite and not self.in_dialog and not had_response:
@@ -686,7 +686,7 @@ class ServerRequest(PolicyRunner):
 
     def on_fork_succeeded(self, fork: Fork, now: float) -> None:
         """Resume the policy with the result of `relay()`, after the first 2xx was forwarded."""
-        self._end_policy_wait()
+        self._remove_stored_request()
         self.final_status = fork.final_status
         self.fork = None  # the fork stays alive for 2xx retransmissions
         if fork.dialog_observer is None and self.forwarding.dialog is not None and not self.in_dialog:
@@ -752,9 +752,11 @@ class ServerRequest(PolicyRunner):
             return False  # anycast nodes do not resume each other's stored requests
         expires_at = worker.wall + int(worker.transaction_layer.transaction_timeout_s)
         for feature in worker.features.hooks_for_on_invite_still_ringing:
-            self.policy_wait_key = feature.on_invite_still_ringing(self.forwarding, expires_at) or self.policy_wait_key
+            self.stored_request_key = (
+                feature.on_invite_still_ringing(self.forwarding, expires_at) or self.stored_request_key
+            )
         tracker = worker.dialog_tracker
-        return len(self.policy_wait_key) > 0 or (tracker is not None and tracker.store.cluster is None)
+        return len(self.stored_request_key) > 0 or (tracker is not None and tracker.store.cluster is None)
 
     def _would_be_lost_on_crash(self) -> bool:
         """Return True if the request would be lost if this worker crashed now.
