@@ -64,21 +64,13 @@ class Phone:
     ) -> ReceivedSipMessage:
         """Return the next message and assert that it has this status and method.
 
-        Provisional responses listed in `skip` are ignored. So are retransmissions of earlier
-        messages, which arrive when this phone was slow to respond.
+        Retransmissions, and the provisional responses listed in `skip`, are ignored.
         """
-        deadline = time.monotonic() + timeout
-        while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            packet = ReceivedSipMessage(data)
-            if packet.status and packet.status in skip and packet.status != status:
-                continue
-            if data in self.seen_datagrams:
-                continue
-            self.seen_datagrams.add(data)
-            expected = (not method or packet.method == method) and packet.status == status
-            assert expected, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
-            return packet
-        raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
+        packet = self.receive_matching(lambda each: each.status == status or each.status not in skip, timeout)
+        assert packet is not None, f"{self.user} expected {status or ''} {method}, got nothing"
+        is_expected = (not method or packet.method == method) and packet.status == status
+        assert is_expected, f"{self.user} expected {status or ''} {method}, got:\n{packet.data!r}"
+        return packet
 
     def expect_retransmission(self, original: ReceivedSipMessage) -> None:
         """Assert that the next message is an exact copy of one that `expect` has returned."""
@@ -88,23 +80,21 @@ class Phone:
     def receive_matching(
         self, predicate: Callable[[ReceivedSipMessage], object], timeout: float = WAIT_TIMEOUT_S
     ) -> ReceivedSipMessage | None:
-        """Return the next message that matches `predicate`, skipping others; None on timeout."""
+        """Return the next message that matches `predicate`, skipping others; None on timeout.
+
+        No message is returned twice, because retransmissions arrive whenever this phone was slow to respond.
+        """
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            if predicate(packet := ReceivedSipMessage(data)):
+            if data not in self.seen_datagrams and predicate(packet := ReceivedSipMessage(data)):
+                self.seen_datagrams.add(data)
                 return packet
         return None
 
     def receive_final_response(self, method: str = "") -> ReceivedSipMessage:
-        """Return the next final response of any status, skipping other messages and retransmitted INVITE responses."""
-
-        def is_wanted(packet: ReceivedSipMessage) -> bool:
-            is_retransmitted = packet.method == "INVITE" and packet.data in self.seen_datagrams
-            return packet.status >= 200 and method in ("", packet.method) and not is_retransmitted
-
-        packet = self.receive_matching(is_wanted)
+        """Return the next final response of any status, skipping other messages."""
+        packet = self.receive_matching(lambda each: each.status >= 200 and method in ("", each.method))
         assert packet is not None, f"{self.user} expected a final response"
-        self.seen_datagrams.add(packet.data)
         return packet
 
     def send_request_with_digest_auth(self, method: str, to_user: str, credentials: Credentials) -> ReceivedSipMessage:

@@ -65,11 +65,9 @@ class _MovingCall:
         """Send a packet from each party, and respond to the requests that have arrived."""
         for index, phone in enumerate(self._phones):
             self._streams[index].send_rtp()
-            while (data := phone.receive_raw(0.0)) is not None:
-                if data.startswith(b"INVITE ") and data not in phone.seen_datagrams:
-                    phone.seen_datagrams.add(data)
-                    status = self.statuses.pop(0) if self.statuses else 200 if self._is_released else 500
-                    self._respond(index, ReceivedSipMessage(data), status)
+            while invite := phone.receive_matching(lambda message: message.data.startswith(b"INVITE "), 0.0):
+                status = self.statuses.pop(0) if self.statuses else 200 if self._is_released else 500
+                self._respond(index, invite, status)
 
     def _respond(self, index: int, invite: ReceivedSipMessage, status: int) -> None:
         if status == 200:

@@ -134,10 +134,8 @@ class Provider:
         return invite, received, answer
 
     def _next_invite(self) -> ReceivedSipMessage:
-        seen = self.carrier.seen_datagrams
-        invite = self.carrier.receive_matching(lambda message: message.method == "INVITE" and message.data not in seen)
+        invite = self.carrier.receive_matching(lambda message: message.method == "INVITE")
         assert invite is not None
-        seen.add(invite.data)
         return invite
 
 
