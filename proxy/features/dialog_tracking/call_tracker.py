@@ -140,7 +140,7 @@ class CallTracker(DialogObserver):
             dialog = self.dialog_tracker.match_dialog(forwarding_state.message, forwarding_state.dialog_id)
             if dialog is None and forwarding_state.dialog_id:
                 dialog = recover_unreplicated_dialog(self.dialog_tracker, forwarding_state)
-            elif dialog is not None and dialog.store.rules.replicated and dialog.state < STATE_ANSWERED:
+            if dialog is not None and dialog.store.rules.replicated and dialog.state < STATE_ANSWERED:
                 on_request_without_2xx(dialog, forwarding_state)
             forwarding_state.dialog = dialog
         return forwarding_state.dialog

@@ -107,6 +107,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         f"14000173 14000206 {ANYCAST_SPLITS}",  # the peer forwards the 487 that follows a timeout's CANCEL
         f"14000187 {ANYCAST_SPLITS}",  # the phone has answered through the peer, and voicemail is called too
         "9001007 --faults=links --hidden=1 --b2bua",  # a BYE arrives before the new holder has repeated a lost ping
+        "15000568 --corrupt --faults=links",  # after an outage, a BYE is the only sign that the first carrier answered
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

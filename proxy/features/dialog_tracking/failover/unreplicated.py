@@ -222,23 +222,26 @@ def on_request_without_2xx(dialog: Dialog, request: ForwardingState) -> None:
     is_answered_now = method in ("INVITE", "REFER") and dialog.store.may_lack_peer_changes()
     is_ack_for_2xx = method == "ACK" and bool(request.dialog_id) and may_peer_have_seen_answer(dialog)
     if is_answered_now or is_ack_for_2xx or (method == "BYE" and not dialog.from_caller):
-        _store_route_of_answered_leg(request.worker, dialog)
+        _store_route_of_answered_leg(request, dialog)
     if is_answered_now:
         dialog.update(infer_answer)
 
 
-def _store_route_of_answered_leg(worker: WorkerContext, dialog: Dialog) -> None:
+def _store_route_of_answered_leg(request: ForwardingState, dialog: Dialog) -> None:
     """Give the CDR the gateway and number of the request's leg. So far it has those of the latest branch."""
     state = load_pending_invite_state(dialog)
-    callee = dialog.recipient() if dialog.from_caller else dialog.sender()
+    if dialog.from_caller:
+        callee = dialog.recipient().address
+    else:  # the leg has no address if all its responses were lost
+        callee = dialog.sender().address or request.source.hostport_with_uri_params
     branches = [(each, each.destination) for each in (state.branches if state else ()) if each.destination is not None]
-    own = [branch for branch, address in branches if address.hostport_with_uri_params == callee.address]
+    own = [branch for branch, address in branches if address.hostport_with_uri_params == callee]
     is_current = not own[-1].failure_status if own else bool(dialog.gateways_tried)
     if state is not None and not is_current:  # the stored numbers are those of another attempt
         dialog.update(type(dialog).put, INVOICE_NUMBERS_FIELD, b"")
     if not own or len(own) == len(branches) or not dialog.gateways_tried:
         return
-    forwarding, branch = restore_forwarding_state(worker, dialog), own[-1]
+    forwarding, branch = restore_forwarding_state(request.worker, dialog), own[-1]
     targets = {name: target for target, name in forwarding.gateways_tried or ()}
     fields = gateway_cdr_fields(forwarding, targets.get(branch.gateway, branch.target))
     gateways = fields.get(GATEWAYS_TRIED_FIELD, b"") if branch.gateway else b""
