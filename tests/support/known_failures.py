@@ -41,6 +41,12 @@ KNOWN_FAILURES = (
         "an anycast node loses its traffic seconds after its peer, and times out a transfer whose 2xx goes to the peer",
     ),
     KnownFailure(
+        {14000137: 1},
+        "nodes --corrupt --faults=unplug,flap,split,stranded,kill --layout=anycast",
+        "the BYE of the caller got 500",
+        "a flapping link loses an anycast peer's ping, 0.2 s before the BYE; the next ping hangs the callee up",
+    ),
+    KnownFailure(
         {8001131: 1, 9100449: 1},
         "billing --replays",
         "but its CDR says",
