@@ -51,27 +51,22 @@ def plain_call(site: Deployment) -> None:
     hang_up(callee, caller)
 
 
-def hold(site: Deployment) -> None:
+def hold(site: Deployment, checks_audio: bool = True) -> None:
     """The callee holds and resumes, and the caller hangs up. baresip would stop recording after its own hold."""
     caller = site.phones[0]
     with site.desk_phone() as desk:
         call = call_desk_phone(caller, desk)
         for direction in ("sendonly", "sendrecv"):
             desk.change_direction(call, direction)
-        check_echo(caller, desk)
+        if checks_audio:
+            check_echo(caller, desk)
         caller.command("hangup")
         desk.expect("BYE")
 
 
 def relay_hold(site: Deployment) -> None:
     """The callee holds and resumes through a proxy. baresip gets these re-INVITEs itself, and then records no more."""
-    caller = site.phones[0]
-    with site.desk_phone() as desk:
-        call = call_desk_phone(caller, desk)
-        for direction in ("sendonly", "sendrecv"):
-            desk.change_direction(call, direction)
-        caller.command("hangup")
-        desk.expect("BYE")
+    hold(site, checks_audio=False)
 
 
 def blind_transfer(site: Deployment) -> None:
