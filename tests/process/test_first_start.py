@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import sqlite3
 import subprocess
 import sys
@@ -176,3 +177,21 @@ def test_unreachable_database_does_not_delay_startup(make_server):
     server.launch()
     assert first_status_line(server) == b"SIP/2.0 503 Service Unavailable", "the tables are unread"
     assert "serving before the database is fully loaded" not in server.log
+
+
+@pytest.mark.parametrize("relay_responds", [True, False])
+def test_worker_that_waits_for_the_database_reads_the_relay(make_server, relay_responds):
+    with socket.create_server(("127.0.0.1", 0)) as database, socket.socket(type=socket.SOCK_DGRAM) as relay:
+        relay.bind(("127.0.0.1", 0))
+        relay.settimeout(START_TIMEOUT_S)
+        silent = DATABASE.replace("sqlite:///users.db", f"mysql://x:y@127.0.0.1:{database.getsockname()[1]}/x")
+        media = f'[media]\nrtpengine = ["127.0.0.1:{relay.getsockname()[1]}"]\n'
+        server = make_server(SETTINGS + media + silent.replace("MODE", MODES[0]), "sip", POLICY)
+        server.launch()
+        cookies = set()
+        while len(cookies) < 4:  # a ping is sent every second
+            ping, source = relay.recvfrom(1_000)
+            cookies.add(cookie := ping.split()[0])
+            if relay_responds:
+                relay.sendto(cookie + b" d6:result4:ponge", source)
+        assert ("media relay is down" not in server.log) == relay_responds, server.log

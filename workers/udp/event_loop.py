@@ -250,6 +250,8 @@ class WorkerEventLoop:
         starts. SIP datagrams in the same queue are not processed, but returned to the caller.
         """
         self._update_clocks()
+        self._poll(0.0)  # the timers ping the media relays, and would mark them down if the responses stayed unread
+        self._run_callbacks(self.ready_read_handlers)
         messages = self.ipc_inbox.pop_batch(_MAX_DATAGRAMS_PER_BATCH)
         self.proxy_core.receive_batch([item for item in messages if item[0] == LISTENER_ID_FOR_IPC_MESSAGES])
         self.run_timers(self.worker.now)
