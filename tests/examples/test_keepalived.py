@@ -1,5 +1,6 @@
 """The tell-keepalived script turns the server's health into a keepalived priority."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -48,6 +49,26 @@ def test_script_writes_the_latest_priority(tmp_path, health_line, priority):
     subprocess.run(["sh", "-c", text, "tell-keepalived", "-c", "FILE"], check=True, timeout=30)
     assert health.read_text() == f"{priority}\n"
     assert (tmp_path / "words").read_text() == "health -c FILE --watch --priority\n"
+
+
+@pytest.mark.parametrize(
+    ("signal", "jobs", "health_status", "is_released"),
+    [
+        ("TERM", "echo 7 sipherd-health.service restart running", 0, False),
+        ("KILL", ":", 2, False),
+        ("TERM", "echo 7 sipherd-health.service restart running", 1, True),
+        ("TERM", "echo 7 sipherd-health.service stop running", 0, True),
+        ("TERM", "echo 7 sipherd-health.service restart running; echo 8 sipherd.service restart waiting", 0, True),
+        ("TERM", "false", 0, True),
+    ],
+)
+def test_unit_releases_the_address_unless_it_returns(tmp_path, signal, jobs, health_status, is_released):
+    unit = (FAILOVER / "sipherd-health.service").read_text().replace("\\\n", "").replace("$$", "$")
+    script = re.search(r"(?m)^ExecStopPost=.*? -c '(.*)'$", unit)[1]
+    script = script.replace("/opt/sipherd/bin/", "").replace("/run/sipherd-health", "health")
+    commands = f"systemctl() {{ {jobs}; }}; sipherd() {{ return {health_status}; }}; EXIT_STATUS={signal}; "
+    subprocess.run(["sh", "-c", commands + script], cwd=tmp_path, check=True, timeout=30)
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["-254\n"] * is_released
 
 
 def test_script_config_and_unit_use_same_health_file():

@@ -12,7 +12,7 @@ With --first, the pair is set up with that package and its manual. The run ends 
 With --ansible, the shipped playbook sets it up, changes a setting and replaces a machine; that needs ansible-core.
 
 Everyday tasks: setup (a second run, a backup and a lost drop-in), customers, apply (edits on both nodes, a merge, a
-renewal and an undo), apply-restart and maintenance.
+renewal and an undo), apply-restart, maintenance and restart-helpers.
 Faults: kill-sipherd, kill-keepalived, kill-health and kill-rtpengine (SIGKILL for that service of the active node),
 kill-standby (for all of the standby's), stall-rtpengine (three seconds), stop-rtpengine, reboot, power-cut,
 late-interface, forgotten-service (a boot without sipherd-health), upgrade-power-cut, restore (on a new machine), and

@@ -50,6 +50,7 @@ class PairEvents:
             "apply": tasks.change_files,
             "apply-restart": tasks.apply_with_restart,
             "maintenance": tasks.maintain_a_node,
+            "restart-helpers": self.restart_helpers,
             "kill-sipherd": partial(self.kill_and_fail_over, "sipherd"),
             "kill-keepalived": partial(self.kill_and_fail_over, "keepalived"),
             "kill-health": self.kill_health,
@@ -65,6 +66,12 @@ class PairEvents:
             "restore": self.restore_on_new_machine,
             "recipes": self.check_recipes,
         }
+
+    def restart_helpers(self) -> None:
+        """Restart the active node's auxiliary services, as needrestart does after the update of a library."""
+        with self._pair.expect_no_failover():
+            self._pair.active.run("systemctl restart sipherd-health sipherd-reset")
+            time.sleep(_HANDOVER_S)
 
     def kill_and_fail_over(self, service: str) -> None:
         """Kill a service of the active node that the virtual IP depends on."""
