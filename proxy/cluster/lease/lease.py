@@ -54,7 +54,7 @@ class Lease:
         self._trial_delay_ms = _FIRST_TRIAL_DELAY_MS
         self._state_since = now
         self._updated_at = now
-        self._running_since = now  # the start, or the end of the last pause
+        self.running_since = now  # the start, or the end of the last pause
         self._without_address_at = now
         self._free_since = now  # since when no node has claimed the lease, and a successor has been in contact
         self._vote = 0
@@ -159,7 +159,7 @@ class Lease:
         last_update_at, self._updated_at = self._updated_at, now
         if now - last_update_at < LEASE_MS:
             return False
-        self._running_since = now
+        self.running_since = now
         return bool(self.seen.list_contacts(last_update_at - STANDBY_LISTENING_MS))
 
     def _note_peers(self, now: int) -> None:
@@ -263,7 +263,7 @@ class Lease:
         if seen.is_peer_renewing_key(now):
             return Reason.WITNESS_NAMES_PEER
         # A candidate listens while it waits to be elected. If it stepped back, keepalived would start again.
-        has_stood = self.state is State.CANDIDATE and self._state_since >= self._running_since
+        has_stood = self.state is State.CANDIDATE and self._state_since >= self.running_since
         is_listening_useful = not (has_stood or self.state is State.TRYING or seen.is_cut_off(now))
         return Reason.LISTENING if is_listening_useful and not self._has_listened(now, CANDIDATE_SILENCE_MS) else None
 
@@ -286,12 +286,12 @@ class Lease:
         """Return True if no other holder has shown itself for so long, although this node would have noticed one."""
         seen = self.seen
         last_sign_at = seen.find_last_sign_of_holder()
-        ready_at = max(last_sign_at + silence_ms, self._running_since + LISTENING_MS)
+        ready_at = max(last_sign_at + silence_ms, self.running_since + LISTENING_MS)
         if self._cut_off_at >= last_sign_at + LEASE_MS:
             ready_at = max(
                 ready_at, self._cut_off_at + (LISTENING_MS if self._is_last_holder else STANDBY_LISTENING_MS)
             )
-        is_connected = seen.connectivity.is_confirmed_since(max(last_sign_at + OVERDUE_MS, self._running_since))
+        is_connected = seen.connectivity.is_confirmed_since(max(last_sign_at + OVERDUE_MS, self.running_since))
         return now >= ready_at and is_connected and (seen.is_address_silent or self.is_active)
 
     def _choose_vote(self, now: int) -> int:
@@ -309,7 +309,7 @@ class Lease:
         seen = self.seen
         if not seen.has_address or self._is_forced(now):
             return seen.has_address
-        requested_at = max(self._state_since, self._running_since, self._without_address_at + 1)
+        requested_at = max(self._state_since, self.running_since, self._without_address_at + 1)
         contacts = seen.list_contacts(now)
         missing = [peer for peer in seen.peers if not peer.has_voted_for(seen.node, seen.tag, requested_at)]
         if any(peer in missing or seen.get_claim(peer).role == LeaseRole.HANDING_OVER for peer in contacts):
@@ -318,7 +318,7 @@ class Lease:
         return not missing or (is_key_free and self._has_listened(now, TAKEOVER_SILENCE_MS))
 
     def _find_trial_time(self) -> int:
-        doubt_since = max(self.seen.find_last_sign_of_holder(), self._running_since)
+        doubt_since = max(self.seen.find_last_sign_of_holder(), self.running_since)
         return max(self._state_since + self._trial_delay_ms, doubt_since + _FIRST_TRIAL_DELAY_MS)
 
     def _has_passed_trial(self, now: int) -> bool:

@@ -418,6 +418,17 @@ def outage_is_reported(pair: Pair) -> None:
     assert read_outages() == []
 
 
+def paused_standby_reports_no_outage(pair: Pair) -> None:
+    pair.wait(6)
+    pair.second.paused_until = pair.network.scheduler.now + 13
+    pair.network.set_links(pair.second, 0, 0)
+    pair.wait(13.5)  # the holder's messages arrive only after it has resumed
+    pair.network.set_links(pair.second, 1, 1)
+    for _ in range(30):
+        assert pair.read_outages(pair.second) == [], pair.read_outages(pair.second)
+        pair.wait(0.1)
+
+
 def keepalived_starts_late(pair: Pair) -> None:
     """A script has a minute to start it once the node is healthy."""
     pair.keepalived[pair.second].is_running = False
@@ -503,7 +514,7 @@ CASES: Final[dict[str, Callable[[Pair], None]]] = {
         *(default_route_is_lost, only_the_router_is_cut_off, sip_port_is_blocked),
         *(last_node_closes_its_firewall, last_node_has_no_traffic, last_node_loses_its_gateways),
         *(last_node_outlasts_a_pause_of_its_router, last_node_goes_deaf, address_is_configured_on_both_nodes),
-        takeover_awaits_traffic,
+        *(takeover_awaits_traffic, paused_standby_reports_no_outage),
     )
 }
 

@@ -125,6 +125,8 @@ class TagLease:
             self.outage_at = now + _OUTAGE_AFTER_MS
         elif not self._has_been_served and seen.list_contacts(now) and not self.cluster.anti_entropy.is_synced():
             self.outage_at = now + _FIRST_OUTAGE_AFTER_MS
+        else:  # a node that was paused has missed the holder's messages
+            self.outage_at = max(self.outage_at, self.lease.running_since + _OUTAGE_AFTER_MS)
 
     def _weigh_evidence(self, now: int) -> None:
         """Note what shows that the phones' traffic comes to this node, other than that traffic itself."""
