@@ -6,11 +6,12 @@ import re
 from collections.abc import Container
 from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
 from proxy.errors import SipherdError
-from workers.system.kernel_addresses import is_assigned_address
+from workers.system.kernel_addresses import read_local_addresses
 
 RELAY_CONFIG_FILE: Final = "etc/rtpengine/rtpengine.conf"
 MAIN_SECTION: Final = "rtpengine"
@@ -73,10 +74,14 @@ class RelayConfig:
         return hosts + [self.get("address", name) for name in self.interface_sections]
 
     def list_absent_addresses(self, virtual_ips: Container[str | None]) -> list[str]:
-        """Return the IP addresses in `local_hosts` that this machine lacks, other than the virtual IPs."""
-        absent = []
+        """Return the IP addresses in `local_hosts` that this machine lacks, other than the virtual IPs.
+
+        An address whose link is down is not absent, because the file needs no change.
+        """
+        absent, configured = [], read_local_addresses().list_all_addresses()
         for host in self.local_hosts:
             with suppress(ValueError):  # a name
-                if host not in virtual_ips and not is_assigned_address(host):
+                address = ip_address(host)
+                if host not in virtual_ips and not address.is_loopback and address not in configured:
                     absent.append(host)
         return absent

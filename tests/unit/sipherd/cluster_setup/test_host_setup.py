@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from contextlib import nullcontext
+from ipaddress import ip_address
 
 import pytest
 
@@ -11,6 +12,7 @@ from loadtests.nodes.tutorial import read_code_blocks
 from proxy.errors import SipherdError
 from sipherd.cluster_setup import first_node
 from sipherd.cluster_setup.host_setup import HostSetup
+from tests.support.workers import netlink
 from tests.support.workers.systemd_root import SystemdRoot
 from workers.settings.file import load_config
 from workers.settings.node_secret import PUBLIC_EXAMPLE_SECRETS
@@ -287,6 +289,14 @@ def test_address_that_a_running_relay_has_lost_is_reported(prepared):
     prepared.set_up("relay")
     prepared.write(RELAY_FILE, "[rtpengine]\ninterface = outside/127.0.0.1;inside/192.0.2.19;other=inside\n")
     assert ["192.0.2.19, which this machine lacks" in text for text in prepared.list_service_warnings()] == [True]
+
+
+def test_relay_address_is_not_blamed_for_a_pulled_cable(prepared, monkeypatch):
+    prepared.set_up("relay")
+    prepared.write(RELAY_FILE, "[rtpengine]\ninterface = 192.0.2.19\n")
+    table = netlink.table_after_dump(netlink.link(2, flags=0x1), netlink.address(ip_address("192.0.2.19")))
+    monkeypatch.setattr("workers.system.relay_config.read_local_addresses", lambda: table)
+    assert prepared.list_service_warnings() == []
 
 
 def test_single_server_is_not_started_at_an_address_that_the_machine_lacks(prepared):
