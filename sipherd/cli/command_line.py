@@ -190,17 +190,31 @@ def upgrade_in_place(config: Path) -> None:
     declare_argument(
         "--as", dest="destination", type=Path, metavar="PATH", help="check the file as if it were installed there"
     ),
+    declare_argument(
+        "--upgrade-steps",
+        action="store_true",
+        help="list the steps of an upgrade from 1.4, even if that has not run here",
+    ),
     CONFIG_ARGUMENT,
 )
-def check_config_and_policy(config: Path, destination: Path | None = None) -> None:
-    """Check the configuration and the policy. Errors are printed, with exit status 1."""
+def check_config_and_policy(config: Path, destination: Path | None = None, upgrade_steps: bool = False) -> None:
+    """Check the configuration and the policy. Errors are printed, with exit status 1.
+
+    If the server that last ran with them was 1.4, first list the steps of the upgrade.
+    """
+    from sipherd.upgrade_steps.last_version import needs_upgrade
     from workers.settings.file import load_server_config
     from workers.settings.toml_file import read_config_text
 
     if destination is None and config.parent.name.startswith("ansible-tmp-"):  # the copy that `validate` gets
         destination = quick_commands.DEFAULT_CONFIG_FILES[-1]
-    settings = load_server_config(destination, read_config_text(config)) if destination else load_server_config(config)
+    text = read_config_text(config.absolute())
     config = destination or config
+    if upgrade_steps or needs_upgrade(config):
+        from sipherd.upgrade_steps.report import format_upgrade_steps
+
+        print(*format_upgrade_steps(config, text), sep="\n")
+    settings = load_server_config(config, text)
     from workers.policy.policy_check import check_policy
 
     script = check_policy(settings)

@@ -102,7 +102,8 @@ def test_old_version_stays_current_if_only_it_accepts_the_files(machine, old_sta
         program.chmod(0o755)
     done = machine.run("postinst", "configure", "2")
     assert os.readlink(machine.directory / "opt/sipherd") == f"sipherd-{current}"
-    assert (done.returncode, "report 2" in done.stderr) == ((1, True) if current == "1" else (0, False))
+    assert done.returncode == (1 if current == "1" else 0)
+    assert "report 2" in done.stderr, "it has the errors, or else the upgrade steps"
 
 
 def test_upgrade_on_a_nearly_full_disk_is_refused(machine, monkeypatch):

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from proxy.errors import ConfigError
+from workers.policy.local_modules import find_instruction_line
 from workers.policy.policy_code import PolicyCode
 
 _MODULES: Final = (
@@ -63,7 +64,15 @@ def reject_first_api_imports(policy: PolicyCode, path: Path) -> None:
     """Raise ConfigError if the policy at `path`, or one of its local modules, imports a module of the first API."""
     for name in policy.find_libraries((), only_required=True):
         if any(f"{name}.".startswith(f"{module}.") for module in _MODULES):
-            raise ConfigError([f"{path}: {name} belongs to the first policy API, which was removed. {_ADVICE}"])
+            location = _locate_import(policy, path, name)
+            raise ConfigError([f"{location}: {name} belongs to the first policy API, which was removed. {_ADVICE}"])
+
+
+def _locate_import(policy: PolicyCode, path: Path, name: str) -> str:
+    """Return "file:line" of a module's first import in the policy at `path`, or else in its local modules."""
+    importer = next(importer for importer, imports in policy.imports.items() if (name, True) in imports)
+    file, code = policy.modules.get(importer, (str(path), policy.script))
+    return f"{file}:{1 if isinstance(code, str) else find_instruction_line(code, 'IMPORT_NAME', name)}"
 
 
 def reject_undecorated_handlers(namespace: dict[str, object], handlers: Collection[object]) -> None:

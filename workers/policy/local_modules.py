@@ -44,6 +44,13 @@ def collect_first_arguments(files: Iterable[CodeType], method: str) -> frozenset
     return frozenset(literals)
 
 
+def find_instruction_line(code: CodeType, opname: str, argument: str) -> int:
+    """Return the first line at which a compiled file has an instruction such as STORE_NAME; 1 if it has none."""
+    instructions = (each for item in walk_code_objects(code) for each in dis.get_instructions(item))
+    matches = (each.positions for each in instructions if (each.opname, each.argval) == (opname, argument))
+    return min((positions.lineno for positions in matches if positions and positions.lineno), default=1)
+
+
 def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:
     """Yield the code of the functions in `values` and of the functions that they wrap."""
     pending, seen = [*values], set()

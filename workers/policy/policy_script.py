@@ -22,7 +22,12 @@ from proxy.errors import ConfigError
 from proxy.limits.bounds import MAX_PERIODIC_JOBS, MAX_TASKS
 from proxy.numbers.plan import is_known_country
 from workers.policy.first_api import reject_first_api_imports, reject_undecorated_handlers
-from workers.policy.local_modules import collect_first_arguments, collect_identifiers_used_by_script, find_local_modules
+from workers.policy.local_modules import (
+    collect_first_arguments,
+    collect_identifiers_used_by_script,
+    find_instruction_line,
+    find_local_modules,
+)
 from workers.policy.policy_code import PolicyCode, compile_policy
 from workers.policy.policy_importer import PolicyImporter, add_library_directory, import_error_advice
 from workers.policy.service_access import SETTINGS_GLOBAL_NAME, ServiceSettingError, load_service_code
@@ -222,7 +227,8 @@ def run_script(code: bytes, path: Path, service: ServiceSettings | None = None) 
         raise ConfigError([f"{path}: the routing script has no handler, such as one with @sipherd.on_request()."])
     script = RoutingScript(PolicyHandlers(registrations, used_names), namespace, used_names)
     if script.country and not is_known_country(script.country):
-        raise ConfigError([f'{path}: COUNTRY must be a code of ISO 3166, such as "GB", not "{script.country}".'])
+        location = f"{path}:{find_instruction_line(policy.script, 'STORE_NAME', 'COUNTRY')}"
+        raise ConfigError([f'{location}: COUNTRY must be a code of ISO 3166, such as "GB", not "{script.country}".'])
     if len(script.periodic_tasks) > MAX_PERIODIC_JOBS:
         raise ConfigError([f"{path}: more than {MAX_PERIODIC_JOBS} functions are decorated with @every."])
     if len(tasks := collect_tasks(modules)) > MAX_TASKS:

@@ -44,6 +44,15 @@ def find_likely_policy_mistakes(config: Config, identifiers: frozenset[str]) -> 
 
 def find_unclear_roles(config: Config, recorder_sets: frozenset[str]) -> Iterator[str]:
     """Yield a warning for each gateway set that counts as a carrier only because nothing shows its role."""
+    for name in find_sets_without_role(config, recorder_sets):
+        yield (
+            f"[gateways.{name}] counts as a carrier, so it controls no phone and has no calls with carriers: "
+            'confirm that with role = "carrier", or set role to "pbx", "voicemail" or "recorder"'
+        )
+
+
+def find_sets_without_role(config: Config, recorder_sets: frozenset[str]) -> Iterator[str]:
+    """Yield the names of the gateway sets whose role matters, but shows neither in their settings nor in the policy."""
     roles = {name: derive_role(name, each, recorder_sets) for name, each in config.gateways.items()}
     carriers = {member for name, role in roles.items() if role == CARRIER for member in config.gateways[name].members}
     for name, each in config.gateways.items():
@@ -51,10 +60,7 @@ def find_unclear_roles(config: Config, recorder_sets: frozenset[str]) -> Iterato
         is_carrier = has_account or each.table in ("dr_gateways", "registrant") or not carriers.isdisjoint(each.members)
         is_of_service = config.service.country and name in ("mobile", "emergency")
         if config.auth.enabled and not (roles[name] or is_carrier or is_of_service):
-            yield (
-                f"[gateways.{name}] counts as a carrier, so it controls no phone and has no calls with carriers: "
-                'confirm that with role = "carrier", or set role to "pbx", "voicemail" or "recorder"'
-            )
+            yield name
 
 
 def _credential_mistakes(gateway: GatewaySettings) -> Iterator[str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ast
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 from proxy.api.public.request import Request
@@ -49,22 +49,37 @@ _ValuesByVariableName = dict[str, object]
 
 def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
-    tracer = _RelayPathTracer(analysis)
-    for handler in analysis.list_handlers("on_every_request"):
-        tracer.trace_return_values(handler)
-    return list(tracer.open_relays)
+    calls = find_reachable_calls(analysis, analysis.list_handlers("on_every_request"), _SIMULATED_REQUEST_ATTRIBUTES)
+    return [call for call, method in calls.items() if method == "relay" and _lacks_targets(call)]
 
 
-class _RelayPathTracer:
-    """Simulates a policy on a forged in-dialog request, without running it, and records the
-    `relay()` calls that the request can reach.
+def _lacks_targets(call: ast.Call) -> bool:
+    routing_arguments = [item.value for item in call.keywords if item.arg in ("targets", "next_hop", None)]
+    return all(ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments))
+
+
+def find_reachable_calls(
+    analysis: ScriptAnalysis, handlers: Iterable[FunctionNode], attributes: Mapping[str, object]
+) -> dict[ast.Call, str]:
+    """Return the calls of `Request` methods that a request can reach in `handlers`, each with the method's name.
+
+    `attributes` are the known results of that request's attributes and methods.
     """
+    tracer = _RequestPathTracer(analysis, attributes)
+    for handler in handlers:
+        tracer.trace_return_values(handler)
+    return tracer.reached_calls
 
-    def __init__(self, analysis: ScriptAnalysis) -> None:
+
+class _RequestPathTracer:
+    """Simulates a policy on one request, without running it, and records the calls of `Request` methods."""
+
+    def __init__(self, analysis: ScriptAnalysis, attributes: Mapping[str, object]) -> None:
         self._policy_analysis = analysis
+        self._attributes = attributes
         self._return_values_by_function: dict[FunctionNode, list[object]] = {}
         self._return_value_stack: list[list[object]] = []  # return values of the functions being traced
-        self.open_relays: dict[ast.Call, None] = {}
+        self.reached_calls: dict[ast.Call, str] = {}
 
     def trace_return_values(self, function: FunctionNode) -> list[object]:
         """Simulate a policy function and return the values that it can return; the list is empty if
@@ -158,7 +173,7 @@ class _RelayPathTracer:
                 return _evaluate_comparison(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
                 if self._policy_analysis.infer_api_class(owner) is Request:
-                    return _SIMULATED_REQUEST_ATTRIBUTES.get(name, _UNKNOWN_VALUE)
+                    return self._attributes.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNTRUSTED_SOURCE_SENTINEL:
                     return _UNTRUSTED_SOURCE_SENTINEL
             case ast.Call():
@@ -182,20 +197,12 @@ class _RelayPathTracer:
             self._evaluate(argument, variables)
         if function := self._policy_analysis.resolve_called_function(call):
             return _value_if_all_equal(self.trace_return_values(function))
-        if self._is_relay_without_targets(call):
-            self.open_relays[call] = None
+        if isinstance(call.func, ast.Attribute) and self._policy_analysis.infer_api_class(call.func.value) is Request:
+            self.reached_calls[call] = call.func.attr
         result = self._evaluate(call.func, variables)
         if result is _UNTRUSTED_SOURCE_SENTINEL and ast.unparse(call.func).endswith("startswith"):
             return False
         return result
-
-    def _is_relay_without_targets(self, call: ast.Call) -> bool:
-        match call.func:
-            case ast.Attribute(value=owner, attr="relay") if self._policy_analysis.infer_api_class(owner) is Request:
-                routing_keywords = ("targets", "next_hop", None)
-                routing_arguments = [item.value for item in call.keywords if item.arg in routing_keywords]
-                return all(ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments))
-        return False
 
 
 def _static_truth_value(value: object) -> bool | None:

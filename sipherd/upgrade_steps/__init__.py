@@ -1,0 +1,1 @@
+"""The steps of an upgrade from release 1.4, which `sipherd check` lists. The server uses nothing of this package."""
