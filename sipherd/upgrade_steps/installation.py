@@ -14,6 +14,7 @@ from workers.policy.lint.analysis import ScriptAnalysis
 from workers.policy.policy_script import RoutingScript, load_policy
 from workers.settings.certain_mistakes import is_bundled_policy
 from workers.settings.file import load_config
+from workers.settings.secret_values import NeededSecrets
 from workers.settings.toml_file import parse_config_toml
 from workers.settings.toml_lines import find_key_lines, line_of_key
 
@@ -30,11 +31,11 @@ class Installation:
     """A configuration file and its policy. Both may still have the errors that the upgrade must correct.
 
     Raises:
-        ConfigError: The settings are invalid in 1.4 too.
+        ConfigError: The settings are invalid, or name a file or an address that is unavailable.
     """
 
     def __init__(self, path: Path, text: str) -> None:
-        self.config = load_config(path, text=text)
+        self.config = load_config(path, NeededSecrets.NONE, text)
         self._settings = parse_config_toml(path, text)
         self._key_lines = find_key_lines(text)
         self.script: RoutingScript | None = None  # None if the policy does not load

@@ -15,7 +15,10 @@ from workers.udp.readiness_gate import create_readiness_gate
 _PROVIDER_CONSTANTS: Final = frozenset(("OURS", "PORTED_OUT", "CALLBACK_SECONDS", "CENTS_PER_MINUTE", "FORWARD_CODES"))
 _GENERATED_HEADER_CALLS: Final = ("request.headers.add(", "reply.headers.add(", "headers.add(name, value)")
 _NAMED_SERVICE: Final = re.compile(r"sips?:[A-Za-z][A-Za-z._-]*@")  # any sender may reach it
-_UNAUTHENTICATED: Final = {"in_dialog": False, "gateway": None, "source_group": None, "authorize": None}
+_MAX_DEPTH: Final = 4  # ends a variable or a function that refers to itself
+_UNAUTHENTICATED: Final = {"in_dialog": False} | dict.fromkeys(
+    ("gateway", "source_group", "check_source_address", "authorize")
+)
 _UNVERIFIED_USER: Final = _UNAUTHENTICATED | {"must_authenticate": True, "is_from_us": True}
 _OUTSIDE_CALLER: Final = _UNAUTHENTICATED | {"must_authenticate": False, "is_from_us": False}
 
@@ -124,10 +127,22 @@ def _leaves_the_phones(analysis: ScriptAnalysis, call: ast.Call, method: str) ->
     if method != "relay":
         return method == "relay_to"
     targets = [*call.args[:1], *(each.value for each in call.keywords if each.arg == "targets")]
-    if not targets:
-        return True
-    function = analysis.resolve_called_function(targets[0]) if isinstance(targets[0], ast.Call) else None
-    if function is not None:
-        targets = [node.value for node in ast.walk(function) if isinstance(node, ast.Return) and node.value]
-    texts = [analysis.static_value(each.values[0] if isinstance(each, ast.JoinedStr) else each) for each in targets]
-    return any(isinstance(text, str) and not _NAMED_SERVICE.match(text) for text in texts)
+    return not targets or _may_have_number(analysis, targets[0])
+
+
+def _may_have_number(analysis: ScriptAnalysis, target: ast.expr, depth: int = 0) -> bool:
+    """Return True if a relay's target is a URI that the policy builds, unless it names a service. False if unknown."""
+    if isinstance(text := analysis.static_value(target), str):
+        return not _NAMED_SERVICE.match(text)
+    sources: list[ast.expr] = []
+    match target:
+        case ast.JoinedStr(values=[first, *_]) | ast.BinOp(left=first):
+            sources = [first]
+        case ast.Call() if function := analysis.resolve_called_function(target):
+            sources = [node.value for node in ast.walk(function) if isinstance(node, ast.Return) and node.value]
+        case ast.Call(func=called):
+            return re.search(r"^str$|\bUri\b|\.(format|replace)$", ast.unparse(called)) is not None
+        case ast.Name(id=name):
+            assignments = [node for node in ast.walk(analysis.defining_scope(target)) if isinstance(node, ast.Assign)]
+            sources = [node.value for node in assignments if ast.unparse(node.targets[0]) == name]
+    return depth < _MAX_DEPTH and any(_may_have_number(analysis, source, depth + 1) for source in sources)

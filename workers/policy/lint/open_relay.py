@@ -77,22 +77,33 @@ class _RequestPathTracer:
     def __init__(self, analysis: ScriptAnalysis, attributes: Mapping[str, object]) -> None:
         self._policy_analysis = analysis
         self._attributes = attributes
-        self._return_values_by_function: dict[FunctionNode, list[object]] = {}
+        self._return_values_by_call: dict[tuple[FunctionNode, tuple[str, ...]], list[object]] = {}
         self._return_value_stack: list[list[object]] = []  # return values of the functions being traced
         self.reached_calls: dict[ast.Call, str] = {}
 
-    def trace_return_values(self, function: FunctionNode) -> list[object]:
+    def trace_return_values(self, function: FunctionNode, none_parameters: tuple[str, ...] = ()) -> list[object]:
         """Simulate a policy function and return the values that it can return; the list is empty if
-        it always raises.
+        it always raises. `none_parameters` are those that are known to be None.
         """
-        if function not in self._return_values_by_function:
-            self._return_values_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
+        key = function, none_parameters
+        if key not in self._return_values_by_call:
+            self._return_values_by_call[key] = [_UNKNOWN_VALUE]  # for recursive calls
             self._return_value_stack.append([])
-            falls_through = self._trace_block(function.body, {})
-            self._return_values_by_function[function] = self._return_value_stack.pop() + (
-                [None] if falls_through else []
-            )
-        return self._return_values_by_function[function]
+            falls_through = self._trace_block(function.body, dict.fromkeys(none_parameters))
+            self._return_values_by_call[key] = self._return_value_stack.pop() + ([None] if falls_through else [])
+        return self._return_values_by_call[key]
+
+    def _trace_call(self, call: ast.Call, variables: _ValuesByVariableName) -> list[object] | None:
+        """Simulate a call, and return its possible results. Return None if it calls no function of the policy."""
+        values = [self._evaluate(argument, variables) for argument in call.args]
+        for keyword in call.keywords:
+            self._evaluate(keyword.value, variables)
+        if (function := self._policy_analysis.resolve_called_function(call)) is None:
+            return None
+        has_star = any(isinstance(argument, ast.Starred) for argument in call.args)
+        names = [] if has_star else self._policy_analysis.list_positional_parameters(call, function)
+        arguments = zip(names, values, strict=False)
+        return self.trace_return_values(function, tuple(name for name, value in arguments if value is None))
 
     def _trace_block(self, block: list[ast.stmt], variables: _ValuesByVariableName) -> bool:
         """Simulate a block of policy statements. Return True if execution can reach the end of the block."""
@@ -113,9 +124,9 @@ class _RequestPathTracer:
             case ast.Assign(targets=[ast.Name(id=name)], value=value):
                 variables[name] = self._evaluate(value, variables)
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
+                if self._policy_analysis.resolve_called_function(call):
+                    return bool(self._trace_call(call, variables))
                 self._evaluate(call, variables)
-                function = self._policy_analysis.resolve_called_function(call)
-                return function is None or bool(self.trace_return_values(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
             case _:
@@ -193,10 +204,8 @@ class _RequestPathTracer:
         return value if is_certain else _UNKNOWN_VALUE
 
     def _evaluate_call(self, call: ast.Call, variables: _ValuesByVariableName) -> object:
-        for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
-            self._evaluate(argument, variables)
-        if function := self._policy_analysis.resolve_called_function(call):
-            return _value_if_all_equal(self.trace_return_values(function))
+        if (results := self._trace_call(call, variables)) is not None:
+            return _value_if_all_equal(results)
         if isinstance(call.func, ast.Attribute) and self._policy_analysis.infer_api_class(call.func.value) is Request:
             self.reached_calls[call] = call.func.attr
         result = self._evaluate(call.func, variables)

@@ -184,11 +184,25 @@ POLICY = [
             ([f"request.relay(){MARK}"], NO_AUTH),
             (["if True:", f'    await request.relay_to("carriers"){MARK}'], ("True", "await request.authorize()")),
             (["if True:", f'    await request.relay_to("carriers"){MARK}'], ("True", "request.gateway")),
-            (
-                ["if not request.must_authenticate:", f'    request.relay("sip:100@192.0.2.20"){MARK}'],
-                ("sip:100", "sip:voicemail"),
+            *(
+                (["if not request.must_authenticate:", f"    uri = {uri}", f"    request.relay(uri){MARK}"], control)
+                for uri, control in (
+                    ('"sip:100@192.0.2.20"', ("sip:100", "sip:voicemail")),
+                    ('f"sip:{request.uri.user}@192.0.2.20"', ("{request.uri.user}", "voicemail")),
+                    ('request.uri.replace(host="192.0.2.20")', ('uri.replace(host="192.0.2.20")', "lookup()")),
+                )
             ),
         )
+    ),
+    Example(
+        "`[auth]`, and a policy that saves",
+        "will need credentials",
+        AUTH,
+        ("if user is None:", "if user is not None:"),
+        handler(
+            "call_out(request, await request.authorize())",
+            head=f"def call_out(request, user):\n    if user is None:\n        request.relay(){MARK}",
+        ),
     ),
     unseen("With `[auth]`, a handler that leaves", "302", AUTH),
     Example(
