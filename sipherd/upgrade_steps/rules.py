@@ -218,17 +218,15 @@ _CHANGES: Final = (
     Rule(
         "calls will be tracked: raise [dialog] capacity with a restart if you have more than 20,000 at once, "
         "or set [dialog] enabled = false for a load balancer that bills nothing",
-        lambda it: [
-            it.locate_setting(next(x for x in ("dialog", "gateways", "auth", "media", "webhook") if not it.omits(x)))
-        ],
-        lambda it: it.config.dialog.enabled and it.omits("dialog", "enabled") and it.omits("service"),
+        setting_uses.find_reason_for_tracking,
+        lambda it: it.config.dialog.enabled and it.omits("dialog", "enabled"),
     ),
     Rule(
         "[gateways.NAME] will fail over if a call does not ring within 20 s: raise ringing_within for slower routes",
         setting_uses.find_new_ringing_limits,
     ),
     Rule(
-        "a gateway's calls will end if a party fails in-dialog OPTIONS and INFO: "
+        "a gateway's calls will end if a party fails both in-dialog OPTIONS and INFO: "
         "for such parties, set [dialog] ping_gateway_calls = false",
         _at("gateways"),
         lambda it: it.config.gateways and it.config.dialog.enabled and it.omits("dialog", "ping_gateway_calls"),
@@ -249,7 +247,8 @@ _CHANGES: Final = (
         lambda it: it.config.push.url,
     ),
     Rule(
-        'CDRs will be written to cdr.jsonl in runtime_dir: run `sipherd setup rotation`, or set [dialog] cdr_file = ""',
+        "CDRs will be written to cdr.jsonl in runtime_dir: "
+        'run `sipherd setup rotation` after the upgrade, or set [dialog] cdr_file = ""',
         lambda it: [it.locate_setting("dialog" if it.config.dialog.cdr_tables else "gateways")],
         lambda it: it.config.dialog.cdr_file and it.omits("dialog", "cdr_file"),
     ),
@@ -260,7 +259,8 @@ _CHANGES: Final = (
         lambda it: it.config.keeps_cdr_copies and not it.config.cluster.is_clustering_enabled,
     ),
     Rule(
-        "the CDR copies will no longer be deleted at 4 GiB: `sipherd cdr status` says if the disk will not last",
+        "the CDR copies will no longer be deleted at 4 GiB: "
+        "after the upgrade, `sipherd cdr status` says if the disk will not last",
         _at("cluster"),
         lambda it: (
             it.config.keeps_cdr_copies
@@ -290,11 +290,6 @@ _CHANGES: Final = (
         "add a control panel's user to that group, or behind a reverse proxy define [control] accounts",
         _at("control", "http"),
         lambda it: it.config.control.http and not any(each.password for each in it.config.control.all_accounts),
-    ),
-    Rule(
-        "every connection to Galera will set wsrep_sync_wait itself: remove init_command at a later restart",
-        _at("storage", "urls"),
-        lambda it: any("wsrep_sync_wait" in url for url in it.config.storage.urls),
     ),
 )
 
@@ -358,6 +353,11 @@ _FINAL_STEPS: Final = (
     Rule(
         "If `sipherd db import-routes` got several prefixes in a cell, or all servers of a Galera cluster, repeat it",
         applies=lambda it: any(each.table == "dr_gateways" for each in it.config.gateways.values()),
+    ),
+    Rule(
+        "every connection to Galera sets wsrep_sync_wait itself: remove init_command, and restart",
+        _at("storage", "urls"),
+        lambda it: any("wsrep_sync_wait" in url for url in it.config.storage.urls),
     ),
     Rule(
         "Load the shipped Prometheus rules again, and remove sipherd:neighbour_datagrams from your dashboards",

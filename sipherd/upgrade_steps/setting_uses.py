@@ -41,6 +41,12 @@ def starts_sharing_calls(installation: Installation) -> bool:
     return bool(installation.config.dialog.sharing_tag) and not is_named
 
 
+def find_reason_for_tracking(installation: Installation) -> list[Place]:
+    """Return the first of the sections that switch dialog tracking on."""
+    sections = [name for name in ("dialog", "gateways", "auth", "media", "webhook") if not installation.omits(name)]
+    return [installation.locate_setting(name) for name in sections[:1]]
+
+
 def find_default_seeds(installation: Installation) -> Iterator[Place]:
     """Yield each cluster in which this node becomes a seed."""
     cluster = installation.config.cluster
