@@ -55,6 +55,16 @@ def process_cpu_seconds(pid: int) -> float:
     return total_ns / 1e9
 
 
+def total_tree_cpu_seconds(pid: int) -> float:
+    """Return all CPU time of a process tree, also of exited threads and children. Only the latter's is in ticks."""
+    total_s = 0.0
+    for member in process_tree_pids(pid):
+        with suppress(OSError):  # it has just exited
+            total_s += time.clock_gettime(~member << 3 | 2)  # the result of clock_getcpuclockid(3)
+            total_s += sum(map(int, (_read_proc_stat(member) or [])[13:15])) / _CLOCK_TICKS_PER_S
+    return total_s
+
+
 def count_wakeups(pid: int) -> int:
     """Return how often the threads of one process have gone to sleep."""
     threads = Path(f"/proc/{pid}/task").glob("*")
@@ -99,6 +109,11 @@ def pss_bytes(pid: int) -> int:
 def rss_bytes(pid: int) -> int:
     """Return the resident memory of one process, including shared pages."""
     return 1024 * _read_proc_number(pid, "status", "VmRSS")
+
+
+def peak_rss_bytes(pid: int) -> int:
+    """Return the highest resident memory of one process so far, including shared pages."""
+    return 1024 * _read_proc_number(pid, "status", "VmHWM")
 
 
 def private_memory_bytes(pid: int) -> int:

@@ -98,7 +98,7 @@ def test_double_overload_drops_no_established_call():
     assert report["shed"]["answered"] > 0
 
 
-def test_console_benchmark_times_every_page():
-    sizes = ("--users", 1_500, "--calls", 100, "--events", 3_000, "--cdrs", 6_000)
-    report = run("speed.console", *sizes, "--rounds", 1, "--limit-ms", 600_000)
-    assert (report["registered"], report["calls"], report["untimed_pages"]) == (1_500, 100, [])
+def test_every_case_of_the_interfaces_benchmark_gets_its_result():
+    report = run("speed.interfaces", "--sizes", 1_500, "--rounds", 1, "--quiet-s", 0.05)
+    assert report["failures"] == []
+    assert report["rows"]["pair: an empty peer joins"]["1500"]["cpu_ms"] > 0

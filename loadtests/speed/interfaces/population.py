@@ -7,22 +7,25 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from statistics import median_low
 from typing import Any, Final, NamedTuple
 
 import orjson
 
 from loadtests.nodes.servers import DOMAIN
-from loadtests.speed.cdr_queries import INCOMING, OUTGOING, build_index
 from proxy.cluster.gateway_states import RECORD_KIND_HOURLY_TOTALS, GatewayStateStore
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.record import read_dialog_id
+from proxy.features.spending.totals import SPENDING_TABLE, list_total_keys
 from proxy.limits import causes
 from proxy.registrar.binding import Binding, encode_bindings
+from proxy.script_tables.table import KeyValueTableContext, ScriptTable
 from proxy.shm.history import CallAndRegistrationHistory, EventKind, HistoryEvent
 from proxy.shm.history_codec import add_answered_call_to_history
 from proxy.tracing.message_store import KeptCallStore, TracedMessage
 from proxy.versions.hlc import HybridClock
 from workers.cdrs.catalog import DAY_MS, Segment
+from workers.cdrs.index_files import IndexFiles
 from workers.cdrs.members import compress_member
 from workers.cdrs.store import CopyStore
 from workers.provisioning.change_log import NS_PER_MS, build_entries
@@ -34,20 +37,33 @@ from workers.settings.sections import Config
 from workers.tables.history_files import HistoryFiles
 from workers.tables.log_files import LogWriter
 from workers.tables.runtime_dir import DAILY_STATS_FILE, HOURLY_STATS_FILE, KEPT_CALL_DIRECTORIES, prepare_runtime_dir
-from workers.tables.shared_files import open_shared_tables
+from workers.tables.shared_files import SharedTables, open_shared_tables
 
 LARGE_TENANT: Final = "acme.example"
 CARRIERS: Final = ("north", "south", "east", "west")
+ROUTE_GATEWAYS: Final = ("first", "second")
 FAILED_CALL_ID: Final = "failed-call@198.51.100.7"
 _USERS_PER_SMALL_TENANT: Final = 20
 _FIRST_NAMES: Final = ["Ann", "Ben", "Carla", "Dev", "Emma", "Farid", "Grace", "Hugo", "José"]
 _LAST_NAMES: Final = ["Smith", "Garcia", "Nguyen", "Miller", "Kowalski", "Chen", "Müller"]
 _SETTINGS: Final = (None, '{"ring_seconds":30}', '{"forward_busy":"+12025550142","voicemail":false}')
+_USERS_PER_SPENDER: Final = 5
 _EVENTS_PER_FAILURE: Final = 50
 _CDRS_PER_MEMBER: Final = 25
 _CDRS_PER_SEGMENT: Final = 100_000
-_VALID_S: Final = 7_200  # nothing expires or is checked earlier, so the server sends no message
+VALID_S: Final = 4 * 3_600  # nothing expires or is checked earlier, so the server sends no message
 _MEDIA: Final = b'{"caller":{"packets":9000,"lost_percent":0.0,"jitter_ms":1,"mos":4.3},"callee":{"mos":4.3}}'
+_CDR: Final = (
+    '{"did":"1.6b3e1a40.%x","node":1,"call_id":"%x%08x@198.51.100.7","caller_tag":"%x","callee_tag":"%x",'
+    '"caller":"sip:%s@%s","callee":"sip:%s@%s","account":"%s","forwarded_by":"","transferred_by":"","billed_to":"%s",'
+    '"joined":"","source":"198.51.100.7:5060","destination":"203.0.113.1:5060","start":%de-3,"answer":%de-3,'
+    '"end":%de-3,"setup_time":7.25,"duration":%de-3,"code":200,"reason":"Downstream BYE","hung_up":"caller",'
+    '"refused_by":"","phrase":"","profiles":[["caller","%s"]],"variables":{},"dialled":"%s","caller_id":"%s",'
+    '"media":{"caller":{"packets":%d,"lost":0,"jitter_ms":3,"mos":4.3},'
+    '"callee":{"packets":%d,"lost":1,"jitter_ms":5,"mos":4.3}},'
+)
+_OUTGOING_CDR: Final = _CDR + '"gateways":"north","cost":"0.0125","number":"%s"}\n'
+_INCOMING_CDR: Final = _CDR + '"gateways":"","number":"","called_user":"%s"}\n'
 
 
 class User(NamedTuple):
@@ -79,12 +95,17 @@ def name_outside_number(index: int) -> str:
     return f"+1202{2_000_000 + index * 13 % 7_000_000}"
 
 
+def name_prefix(index: int) -> str:
+    """Return a prefix of the routes and rate decks. Below 8,000,000, each index has its own."""
+    return str(2_000_000 + index * 7_919 % 8_000_000)
+
+
 def name_call(index: int, is_live: bool = False) -> str:
     return f"{'live' if is_live else 'past'}{index * 0x9E3779B97F4A7C15:028x}@198.51.100.7"
 
 
-def fill_database(path: Path, users: list[User], now_ms: int) -> None:
-    """Store the users with their numbers and tenants, and a change for each user."""
+def fill_database(path: Path, users: list[User], route_count: int, now_ms: int) -> None:
+    """Store the users with their numbers and tenants, a change for each user, and the routes."""
     domains = sorted({user.domain for user in users} - {DOMAIN})
     author = PlainAuthor("support", "192.0.2.1", "console")
     edits = (build_edit("add", "user", x.aor, x.aor, {"display_name": (None, x.display_name)}) for x in users)
@@ -101,6 +122,11 @@ def fill_database(path: Path, users: list[User], now_ms: int) -> None:
             for each in domains
         ],
         "sipherd_changes": [row | {"batch": 1} for row in build_entries(author, edits, (now_ms - DAY_MS) * NS_PER_MS)],
+        "dr_gateways": [{"gwid": name, "address": "127.0.0.9", "probe_mode": 0} for name in ROUTE_GATEWAYS],
+        "dr_rules": [
+            {"groupid": "0", "prefix": name_prefix(index), "gwlist": ",".join(ROUTE_GATEWAYS)}
+            for index in range(route_count)
+        ],
     }
     with closing(sqlite3.connect(path)) as database, database:
         for table, rows in rows_by_table.items():
@@ -124,7 +150,7 @@ def _build_user_row(index: int, user: User, now_ms: int) -> dict[str, Any]:
 
 
 def fill_tables(config: Config, users: list[User], call_count: int, now_ms: int) -> None:
-    """Register every user, start the calls, and store a day of the carriers' and the traffic's statistics."""
+    """Register every user, start the calls, and store the spending and a day of statistics."""
     prepare_runtime_dir(config.node.runtime_dir)
     log = Log(LoggerSettings("console", 0, False), SharedLogLevels("error"), bool)
     tables, now = open_shared_tables(config, log), now_ms // 1_000
@@ -133,7 +159,7 @@ def fill_tables(config: Config, users: list[User], call_count: int, now_ms: int)
     address = f"{config.listen.udp[0].host}:{config.listen.udp[0].port}".encode()
     for user in users:
         binding = Binding(b"sip:phone@" + address, user.number.encode())
-        binding.expires_at, binding.modified_at, binding.user_agent = now + _VALID_S, now, b"Desk phone 1.0"
+        binding.expires_at, binding.modified_at, binding.user_agent = now + VALID_S, now, b"Desk phone 1.0"
         tables.location.commit(user.aor.encode(), 0, encode_bindings([binding]), binding.expires_at, 1)
     for index in range(call_count):
         record = _build_dialog(index, users[index * 7 % len(users)], address, now_ms)
@@ -143,6 +169,7 @@ def fill_tables(config: Config, users: list[User], call_count: int, now_ms: int)
             tables.dialog_profiles.add_dialog_within_limit(
                 b"\0".join(profile), read_dialog_id(encoded), key_hash, 0, now
             )
+    _fill_spending(config, tables, users, now_ms)
     totals = {quality.ATTEMPTS: 900, quality.ANSWERED: 800, quality.ENDED: 800, quality.COST: 10**7, "486": 100}
     hours = orjson.dumps([(quality.hour_of(now) - 3_600 * age, totals) for age in range(24)])
     store = GatewayStateStore(tables.gateway_states, config.node.id, HybridClock())
@@ -153,12 +180,20 @@ def fill_tables(config: Config, users: list[User], call_count: int, now_ms: int)
         (config.node.runtime_dir / name).write_bytes(orjson.dumps(samples))
 
 
+def _fill_spending(config: Config, tables: SharedTables, users: list[User], now_ms: int) -> None:
+    context = KeyValueTableContext(config.node.id, HybridClock(), lambda: now_ms, tables.process_table.counters(0))
+    seconds = config.tables[SPENDING_TABLE].seconds
+    table = ScriptTable(SPENDING_TABLE, tables.script_tables[SPENDING_TABLE], seconds, context, False)
+    for user in users[: len(users) // _USERS_PER_SPENDER]:
+        table.increment(median_low(list_total_keys(user.aor.encode(), now_ms // 1_000)), 30_000)
+
+
 def _build_dialog(index: int, user: User, address: bytes, now_ms: int) -> DialogRecord:
     aor, number, carrier = user.aor.encode(), name_outside_number(index).encode(), CARRIERS[index % 4].encode()
     record = DialogRecord(name_call(index, is_live=True).encode() + b"\0tag", node=1, owner_node=1, state=4)
     record.dialog_id_serial_number = index + 1
     record.created_ms = record.answered_ms = now_ms - 9 * index
-    record.timeout_at = record.next_check_at = now_ms // 1_000 + _VALID_S
+    record.timeout_at = record.next_check_at = now_ms // 1_000 + VALID_S
     record.caller_account, record.from_uri, record.to_uri = aor, b"sip:" + aor, b"sip:%b@example.com" % number
     record.source = b"198.51.100.7:5060"
     record.gateways_tried, record.outgoing_called_number = carrier, number
@@ -169,9 +204,9 @@ def _build_dialog(index: int, user: User, address: bytes, now_ms: int) -> Dialog
 
 
 def fill_history(config: Config, users: list[User], event_count: int, now_ms: int) -> None:
-    """Store 23 hours of events, of which the newest is a failed call with its messages."""
+    """Store 20 hours of events, of which the newest is a failed call with its messages."""
     history = HistoryFiles(config, print, bool).open_for_writing(0.0)
-    first_ms, step_ms = now_ms - 23 * 3_600_000, 23 * 3_600_000 / event_count
+    first_ms, step_ms = now_ms - 20 * 3_600_000, 20 * 3_600_000 / event_count
     placeholder = name_call(0).encode()
     calls = [_build_call_event(index, user).encode().partition(placeholder) for index, user in enumerate(users)]
     for index in range(event_count):  # encoding each event would take most of the benchmark's time
@@ -232,7 +267,7 @@ def fill_cdr_copies(config: Config, users: list[User], cdr_count: int, from_ms: 
     for first in range(0, cdr_count, _CDRS_PER_SEGMENT):
         serials = range(first, min(first + _CDRS_PER_SEGMENT, cdr_count))
         ends_ms = {serial: from_ms + serial * (now_ms - from_ms) // cdr_count for serial in serials}
-        lines = [*_format_cdrs(users, ends_ms)]
+        lines = [*format_cdrs(users, ends_ms)]
         members = ("".join(lines[n : n + _CDRS_PER_MEMBER]) for n in range(0, len(lines), _CDRS_PER_MEMBER))
         path = directory / f"{config.node.id}-20260101T000000Z-{first:08x}.copy"
         size = path.write_bytes(b"".join(compress_member(member.encode(), 1) for member in members))
@@ -240,10 +275,10 @@ def fill_cdr_copies(config: Config, users: list[User], cdr_count: int, from_ms: 
         store.catalog.segments[path.name] = Segment(size=size, first_ms=ends_ms[first], last_ms=ends_ms[serials[-1]])
     store.catalog.own_source.complete_until_ms = now_ms
     store.save()
-    build_index(directory, store.catalog.stored_bytes)
+    list(IndexFiles(directory).update(store.catalog.stored_bytes, float("inf")))
 
 
-def _format_cdrs(users: list[User], ends_ms: dict[int, int]) -> Iterator[str]:
+def format_cdrs(users: list[User], ends_ms: dict[int, int]) -> Iterator[str]:
     """Yield a CDR for each serial number and end. The users take turns, and half of the calls are outgoing."""
     generator = random.Random(min(ends_ms))
     for serial, end_ms in ends_ms.items():
@@ -251,7 +286,7 @@ def _format_cdrs(users: list[User], ends_ms: dict[int, int]) -> Iterator[str]:
         is_outgoing, duration_ms = bits % 2, bits % 360_001
         caller, callee, payer = (user.number, other, user.aor) if is_outgoing else (other, user.number, "203.0.113.1")
         answer_ms, packets = end_ms - duration_ms, duration_ms // 20
-        yield (OUTGOING if is_outgoing else INCOMING) % (
+        yield (_OUTGOING_CDR if is_outgoing else _INCOMING_CDR) % (
             *(bits, bits, serial, bits >> 32, serial, caller, user.domain, callee, user.domain),
             *(user.aor if is_outgoing else "", payer, answer_ms - 7_250, answer_ms, end_ms, duration_ms, payer),
             *(callee, caller, packets, packets, callee if is_outgoing else user.aor),

@@ -7,10 +7,14 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
 from http.cookies import SimpleCookie
+from typing import Any, Final
 from urllib.parse import urlencode
 
 from loadtests.nodes.servers import PASSWORD, ServerFailed
 from workers.control.web.exchange import API_PATH
+
+_BOUNDARY: Final = "benchmark-boundary"
+_DELIMITER: Final = f"--{_BOUNDARY}".encode()
 
 
 class ConsoleClient:
@@ -22,9 +26,15 @@ class ConsoleClient:
         fields = {"name": name, "password": PASSWORD, "next": "/changes"}
         self._csrf = _find_csrf_token(self.request("POST", "/login", self.encode_form(fields)))
 
-    def encode_form(self, fields: dict[str, str]) -> bytes:
-        """Return the body of a form."""
-        return urlencode({"csrf": self._csrf, **fields}).encode()
+    def encode_form(self, fields: dict[str, Any], file: bytes | None = None) -> bytes:
+        """Return the body of a form, which with a file is multipart."""
+        fields = {"csrf": self._csrf, **fields}
+        if file is None:
+            return urlencode(fields).encode()
+        head = b'%b\r\nContent-Disposition: form-data; name="%b"%b\r\n\r\n'
+        parts = [head % (_DELIMITER, name.encode(), b"") + f"{value}".encode() for name, value in fields.items()]
+        parts += [head % (_DELIMITER, b"file", b'; filename="file.csv"') + file, _DELIMITER + b"--\r\n"]
+        return b"\r\n".join(parts)
 
     def request(self, method: str, url: str, body: bytes | None = None) -> bytes:
         """Return the body of the response, after any redirect. Raise ServerFailed for an error."""
@@ -33,6 +43,8 @@ class ConsoleClient:
             "Content-Type": "application/x-www-form-urlencoded",
             "Origin": f"http://127.0.0.1:{self._port}",
         }
+        if body and body.startswith(_DELIMITER):
+            headers["Content-Type"] = f"multipart/form-data; boundary={_BOUNDARY}"
         if url.startswith(API_PATH):
             headers = {"Authorization": f"Bearer token-{self._name}"}
         with closing(HTTPConnection("127.0.0.1", self._port, timeout=300)) as connection:
@@ -42,7 +54,7 @@ class ConsoleClient:
         for cookie in response.headers.get_all("Set-Cookie", []):
             self._cookies.load(cookie)
         if response.status >= HTTPStatus.BAD_REQUEST:
-            raise ServerFailed(f"{method} {url}: {response.status} {content[-2_000:]!r}")
+            raise ServerFailed(f"{method} {url}: {response.status} {content[:2_000]!r}")
         return self.request("GET", location) if (location := response.headers["Location"]) else content
 
 

@@ -1,0 +1,1 @@
+"""The benchmark of everything that users wait for outside the SIP path."""
