@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from proxy.errors import SipherdError
 from workers.cdrs.completeness import format_time
@@ -15,8 +14,6 @@ from workers.cdrs.search import Call
 from workers.cdrs.selection import Selection
 from workers.cdrs.totals import Totals
 from workers.settings.sections import Config
-
-_PROGRESS_INTERVAL_S: Final = 5.0
 
 
 class Report(NamedTuple):
@@ -38,19 +35,6 @@ class Report(NamedTuple):
             raise SipherdError(f"The output is incomplete: {error.strerror or error}.") from None
 
 
-class ProgressPrinter:
-    """A `ProgressHandler` that writes a line to standard error every few seconds."""
-
-    def __init__(self) -> None:
-        self._next_line_at = time.monotonic() + _PROGRESS_INTERVAL_S
-
-    def __call__(self, activity: str, done: int, total: int) -> None:
-        """Print a line if one is due."""
-        if time.monotonic() >= self._next_line_at:
-            self._next_line_at = time.monotonic() + _PROGRESS_INTERVAL_S
-            print(f"{activity}: {f'{100 * done // total} %' if total else f'{done:,} CDRs'}", file=sys.stderr)
-
-
 def describe_totals(totals: Totals) -> str:
     """Return a sentence with the totals."""
     sums = totals.to_fields()
@@ -62,7 +46,7 @@ def export_period(config: Config, from_ms: int, to_ms: int | None, wait_s: float
     """Print the calls that ended in a period, which by default ends now. Return 1 if some may be missing."""
     notice = f"Waiting up to {wait_s} s for the last CDRs of the period."
     query = CdrCopies(config).query(from_ms, to_ms, wait_s, lambda: print(notice, file=sys.stderr))
-    totals = report.print(query.read(report.selection, ProgressPrinter()))
+    totals = report.print(query.read(report.selection))
     user = f" of {min(report.selection.user_names)}" if report.selection.user_names else ""
     since = f"from {format_time(from_ms)} " if from_ms else ""
     verdict = "The list may be incomplete:" if query.obstacles else "The list is complete."

@@ -13,7 +13,7 @@ from itertools import chain
 
 from proxy.dialog.billing.duplicate_cdrs import CdrFields
 from proxy.errors import SipherdError
-from sipherd.cli.cdr_export import ProgressPrinter, Report, describe_totals
+from sipherd.cli.cdr_export import Report, describe_totals
 from workers.cdrs.catalog import END_OF_TIME_MS
 from workers.cdrs.completeness import Period
 from workers.cdrs.duplicates import DuplicateFinder
@@ -21,6 +21,7 @@ from workers.cdrs.files import CdrFiles
 from workers.cdrs.scratch import Scratch
 from workers.cdrs.search import Call, search
 from workers.cdrs.selection import Selection
+from workers.system.progress import report_progress
 
 
 class CdrMerger:
@@ -35,19 +36,19 @@ class CdrMerger:
 
     def merge(self, names: list[str], period: Period, selection: Selection) -> Iterator[list[Call]]:
         """Yield the selected calls of a period as `search` does, and then print how many CDRs were dropped."""
-        parts, on_progress = [], ProgressPrinter()
+        parts = []
         cdr_count = period_count = 0
         with closing(Scratch()) as scratch:
             for part in scratch.store_cdrs(chain.from_iterable(map(self.files.read, names))):
                 parts.append(part)
                 cdr_count += part.row_count
-                on_progress("Reading", cdr_count, 0)
+                report_progress("indexing CDR", cdr_count)
             duplicates = DuplicateFinder(parts)
             for number, part in enumerate(parts):
                 in_period = part.ends.find(period)
                 period_count += sum(row in in_period for row in duplicates.select_best(part, range(part.row_count)))
-                on_progress("Merging", number, len(parts))
-            yield from search(parts, period, selection, on_progress, duplicates)
+                report_progress("merging part", number, len(parts))
+            yield from search(parts, period, selection, duplicates)
         repeated, superseded = duplicates.duplicate_count, duplicates.superseded_count
         call_count = cdr_count - repeated - superseded
         counts = f"{call_count} calls, {repeated} duplicate and {superseded} superseded CDRs"

@@ -9,6 +9,7 @@ import sys
 import time
 from argparse import SUPPRESS, Action, ArgumentParser, HelpFormatter
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -32,12 +33,14 @@ from sipherd.cli.user_subcommands import (
 from workers.control.subcommand_audit import AUDITED_SUBCOMMANDS, run_audited
 from workers.settings.text_files import read_text
 from workers.settings.toml_file import runtime_dir
+from workers.system.progress import showing_progress
 
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
 _EXIT_USAGE: Final = 2  # same exit status as argparse
 _HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
+_LASTING_COMMANDS: Final = ("run", "demo", "reset-helper", "cluster agent")  # they show no progress
 _COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
@@ -95,9 +98,11 @@ def run_command(argv: list[str]) -> int | None:
         return _EXIT_USAGE
     elif extra_args:
         parser.error(f"unknown arguments: {' '.join(extra_args)}")
-    if parser.prog.removeprefix("sipherd ") in AUDITED_SUBCOMMANDS:
-        return run_audited(lambda: handler(**values), argv, values["config"])
-    return handler(**values)
+    name = parser.prog.removeprefix("sipherd ")
+    with nullcontext() if name in _LASTING_COMMANDS or values.get("watch") else showing_progress(parser.prog):
+        if name in AUDITED_SUBCOMMANDS:
+            return run_audited(lambda: handler(**values), argv, values["config"])
+        return handler(**values)
 
 
 def _build_main_parser(commands: list[Subcommand]) -> ArgumentParser:
@@ -546,7 +551,7 @@ def db_import(dry_run: bool, force: bool, config: Path, **table: Any) -> None:
         settings,
         send_if_running,
         read_table_file(**table),
-        lambda file, progress: UserImport(file, settings, force, progress=progress),
+        lambda file: UserImport(file, settings, force),
         dry_run,
     )
 
@@ -571,7 +576,7 @@ def db_import_aliases(dry_run: bool, move: bool, force: bool, config: Path, **ta
         settings,
         send_if_running,
         read_table_file(**table),
-        lambda file, progress: AliasImport(file, settings, move, force, progress=progress),
+        lambda file: AliasImport(file, settings, move, force),
         dry_run,
     )
 

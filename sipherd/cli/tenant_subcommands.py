@@ -134,7 +134,7 @@ def db_import_tenants(dry_run: bool, config: Path, **table: Any) -> None:
         settings,
         send_if_running,
         read_table_file(**table),
-        lambda file, progress: TenantImport(file, settings, progress),
+        lambda file: TenantImport(file, settings),
         dry_run,
     )
 

@@ -13,6 +13,7 @@ from proxy.errors import SipherdError
 from sipherd.cli.quick_commands import format_result_lines, warn_of_pending_nodes
 from sipherd.cli.script_output import JSON_ARGUMENT, print_json, reporting_change
 from sipherd.cli.subcommands import CONFIG_ARGUMENT, SIP_USER_ARGUMENT, Subcommand, add_subcommand, declare_argument
+from workers.system.progress import hiding_progress
 
 if TYPE_CHECKING:
     from workers.provisioning.user_commands import UserAccount
@@ -290,7 +291,8 @@ def send_quietly(config: Config, method: str, params: dict[str, Any]) -> dict[st
 def read_password() -> str:
     """Read a password from the first line of stdin, or prompt twice on a terminal."""
     try:
-        password = _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
+        with hiding_progress():
+            password = _prompt_password_twice() if sys.stdin.isatty() else sys.stdin.readline().rstrip("\r\n")
         password.encode()
     except EOFError:
         raise SipherdError("no password was given") from None

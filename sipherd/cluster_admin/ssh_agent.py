@@ -17,6 +17,7 @@ from pydantic import ValidationError
 
 from proxy.releases import UPGRADE_PATH_ADVICE, describe_unsupported_version
 from sipherd.cluster_admin.messages import HEARTBEAT_INTERVAL_S, OLD_PROTOCOL_VERSION, PROTOCOL, Request, Response
+from workers.system.progress import hiding_progress
 
 _STEP_TIMEOUT_S: Final = 300.0  # longer than a restart may take
 _LOGIN_TIMEOUT_S: Final = 60.0  # ssh may ask for a password, or the node may be overloaded
@@ -106,7 +107,9 @@ class SshAgent:
         self._process = subprocess.Popen(self._command, stdin=pipe, stdout=pipe, stderr=self._error_output, bufsize=0)
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
-        if self._exchange(Request(step="greet"), _LOGIN_TIMEOUT_S).protocol < PROTOCOL:
+        with hiding_progress():
+            greeting = self._exchange(Request(step="greet"), _LOGIN_TIMEOUT_S)
+        if greeting.protocol < PROTOCOL:
             return Response(errors=[f"it {describe_unsupported_version(OLD_PROTOCOL_VERSION)}"])
         return self._exchange(Request(step="lock", operator=request.operator, origin=request.origin), _STEP_TIMEOUT_S)
 

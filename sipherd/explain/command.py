@@ -9,7 +9,6 @@ import os
 import pwd
 import re
 import sys
-import time
 from collections.abc import Iterable
 from contextlib import ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
@@ -35,12 +34,11 @@ from workers.settings.file import load_config
 from workers.settings.secret_values import NeededSecrets
 from workers.settings.toml_file import runtime_dir
 from workers.system.iso_times import find_time_zone_error, parse_iso_time
+from workers.system.progress import report_progress
 from workers.system.terminal_json import terminal_safe_json
 from workers.tables.runtime_dir import CONTROL_SOCKET
 
 _HEADER_PATTERN: Final = re.compile(r"[\w.-]+ *:[^\r\n]*")
-_TERMINAL_PROGRESS_S: Final = 0.5
-_LOGGED_PROGRESS_S: Final = 10.0
 
 _UNTRACED_SERVICE_MODULES = ("base", "handlers", "user_settings")  # they decide nothing about the route
 
@@ -130,40 +128,24 @@ def _replay(options: ExplainOptions) -> dict[str, Any]:
         current, new = (stack.enter_context(open_sandbox(snapshot, each, options.allow)) for each in revisions)
         _reject_lint_errors(new, revisions[1], snapshot)
         replay = Replay(current, new)
-        progress = _Progress(replay)
-        stack.callback(progress.erase)
         restart_watchdog = stack.enter_context(watch_calls())
         for name, file in files.items():
             for _ in replay.replay_file(name, file, options.encoding):
                 restart_watchdog()
-                progress.show(name, file)
+                _report_replay(replay, file)
     report = replay.report()
     for problem in report["problems"]:
         print(f"{problem}.", file=sys.stderr)
     return report
 
 
-class _Progress:
-    """A progress line on standard error. On a terminal, it overwrites itself."""
-
-    def __init__(self, replay: Replay) -> None:
-        self._replay, self._is_terminal, self._shown_at = replay, sys.stderr.isatty(), time.monotonic()
-
-    def show(self, name: str, file: io.BufferedReader) -> None:
-        """Print the progress, if that is due."""
-        if time.monotonic() - self._shown_at < (_TERMINAL_PROGRESS_S if self._is_terminal else _LOGGED_PROGRESS_S):
-            return
-        self._shown_at = time.monotonic()
-        text = f"{self._replay.calls:,} calls, {self._replay.differences.calls:,} different"
-        if file.seekable() and (size := os.fstat(file.fileno()).st_size):
-            text += f", {100 * file.tell() // size} % of {Path(name).name} read"
-        self.erase()
-        print(text, end="" if self._is_terminal else "\n", file=sys.stderr, flush=True)
-
-    def erase(self) -> None:
-        """Remove the line from a terminal."""
-        if self._is_terminal:
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+def _report_replay(replay: Replay, file: io.BufferedReader) -> None:
+    position, size = (file.tell(), os.fstat(file.fileno()).st_size) if file.seekable() else (0, 0)
+    counts = f"{replay.calls:,} calls, {replay.differences.calls:,} different"
+    if position < size:
+        report_progress(f"{counts}, byte", position, size)
+    else:
+        report_progress(counts)
 
 
 def _load_edited_revision(options: ExplainOptions) -> ConfigRevision:

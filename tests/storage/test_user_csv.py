@@ -264,12 +264,6 @@ def test_written_cell_is_no_formula_and_reads_back(cell):
 
 
 @on_sqlite
-def test_progress_is_shown_at_a_terminal(db, monkeypatch):
-    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
-    assert "Reading lines: 2 of 3 (66%)" in db.load(PLAIN)[1]
-
-
-@on_sqlite
 @pytest.mark.parametrize("others", [0, 50])
 def test_running_server_rejects_the_old_password_at_once(db, url, make_node, others):
     node = make_node(f'urls = ["{url}"]', "[auth]\nenabled = true")

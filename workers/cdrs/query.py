@@ -15,10 +15,11 @@ from workers.cdrs.index_files import IndexFiles
 from workers.cdrs.index_part import IndexPart, build_part
 from workers.cdrs.pages import FileOpener, PagedFile
 from workers.cdrs.scratch import Scratch
-from workers.cdrs.search import Call, ProgressHandler, ignore_progress, search
+from workers.cdrs.search import Call, search
 from workers.cdrs.selection import Selection
 from workers.cdrs.store import StoreState
 from workers.settings.storage import DialogSettings
+from workers.system.progress import report_progress
 
 _CDR_DELAY_MS: Final = 3_600_000
 
@@ -42,9 +43,7 @@ class CdrQuery:
         # A call belongs to the period of its best CDR, whose end may be a whole call away from that of another.
         self._margin_ms = settings.default_timeout * 1_000 + _CDR_DELAY_MS
 
-    def read(
-        self, selection: Selection, on_progress: ProgressHandler = ignore_progress, batch_size: int | None = None
-    ) -> Iterator[list[Call]]:
+    def read(self, selection: Selection, batch_size: int | None = None) -> Iterator[list[Call]]:
         """Yield the selected calls in batches, as `search` does."""
         wider, catalog = self.period.widen(self._margin_ms), self._state.catalog
         names = [
@@ -57,15 +56,15 @@ class CdrQuery:
             if self.obstacles:
                 for part in scratch.store_cdrs(self._read_uncopied_cdrs(wider)):
                     parts.append(part)
-                    on_progress("Reading the CDR files", sum(each.row_count for each in parts), 0)
+                    report_progress("reading new CDR", sum(each.row_count for each in parts))
             for count, name in enumerate(names):
                 try:
                     for part in self._open_parts(name, index, scratch):
                         parts.append(part)
-                        on_progress("Indexing", count, len(names))
+                        report_progress("indexing segment", count, len(names))
                 except OSError as error:
                     self._on_damage(name, error)
-            yield from search(parts, self.period, selection, on_progress, batch_size=batch_size)
+            yield from search(parts, self.period, selection, batch_size=batch_size)
 
     def _read_uncopied_cdrs(self, period: Period) -> Iterator[tuple[int, bytes]]:
         """Yield the CDRs of this node's files that its copies may lack."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 import orjson
@@ -12,25 +12,20 @@ from workers.cdrs.duplicates import DuplicateFinder
 from workers.cdrs.fields import read_cost
 from workers.cdrs.index_part import IndexPart, split_period
 from workers.cdrs.selection import Selection
+from workers.system.progress import report_progress
 from workers.system.terminal_json import terminal_safe_json
 
 # A call's end in ms, its CDR without the line feed, its duration in ms and its cost; see `fields.py`.
 # It is a plain tuple, because an export makes millions.
 Call = tuple[int, bytes, int, int]
-ProgressHandler = Callable[[str, int, int], None]  # gets the activity, the amount done, and the total or 0
 
 _CALLS_PER_BATCH: Final = 5_000
-
-
-def ignore_progress(_activity: str, _done: int, _total: int) -> None:
-    """Be the `ProgressHandler` of a query that shows no progress."""
 
 
 def search(
     parts: Collection[IndexPart],
     period: Period,
     selection: Selection,
-    on_progress: ProgressHandler = ignore_progress,
     duplicates: DuplicateFinder | None = None,
     batch_size: int | None = None,
 ) -> Iterator[list[Call]]:
@@ -55,7 +50,7 @@ def search(
         if selection != Selection():
             calls = [*_apply(selection, calls)]
         calls.sort()
-        on_progress("Exporting", done, total)
+        report_progress("reading CDR", done, total)
         if calls:
             yield calls
 

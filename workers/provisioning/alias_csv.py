@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from workers.provisioning.changes import WriteRequest
-from workers.provisioning.csv_import import NO_PROGRESS, CsvImport, Progress
+from workers.provisioning.csv_import import CsvImport
 from workers.provisioning.models import Alias
 from workers.provisioning.spreadsheet import TableReader, TableRow
 from workers.provisioning.table_files import TableFile
@@ -31,14 +31,13 @@ class AliasImport(CsvImport):
         may_move: bool = False,
         is_forced: bool = False,
         tenant: str = "",
-        progress: Progress = NO_PROGRESS,
     ) -> None:
         self._flags = {"move": may_move, "force": is_forced}
         self._owner_by_alias: dict[UserAddress, UserAddress] = {}
         sheet = TableReader(file, build_layout(_COLUMNS, _SYNONYMS))
         if "user" not in sheet.columns:
             raise SipherdError("the header has no column user")
-        super().__init__(sheet, config, progress, tenant)
+        super().__init__(sheet, config, tenant)
 
     def _add_record(self, record: TableRow) -> UserAddress:
         owner = self._parse_address(record, "user", "domain")

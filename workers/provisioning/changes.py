@@ -16,7 +16,6 @@ from workers.provisioning.problems import ApiProblem, FieldPath, make_invalid_va
 from workers.provisioning.store import (
     ApiWriteOperation,
     ChangedRecords,
-    ProgressCallback,
     ProvisioningRecordStore,
     SettingsCheck,
 )
@@ -33,7 +32,6 @@ class WriteRequest:
     ids_to_delete: Sequence[tuple[str, FieldPath]] = ()  # with their locations in the request
     is_create_only: bool = False
     check_settings: SettingsCheck | None = None  # needed if a record has settings
-    on_progress: ProgressCallback | None = None
     erases: bool = False  # also erase the history and the logged values of the deleted users, even of earlier ones
     checks_references: bool = True  # False accepts domains that are not served, and group members that do not exist
 
@@ -55,7 +53,7 @@ def write_records(connection: Connection, config: Config, write: WriteRequest, c
         raise make_invalid_value_error(("erase",), "applies only to users")
     with recording_edits(connection, changes) as now_ms:
         store = write.store_class(connection, config, changes)
-        store.check_settings, store.on_progress = write.check_settings, write.on_progress
+        store.check_settings = write.check_settings
         store.checks_references = write.checks_references
         store.now_ms = now_ms
         write.records_to_put = store.resolve_ids(write.records_to_put)

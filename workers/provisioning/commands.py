@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from proxy.errors import SipherdError
 from workers.provisioning.confirmation import CommittedChange
-from workers.provisioning.csv_import import CsvImport, Progress, TerminalProgressLine, describe_first_edits
+from workers.provisioning.csv_import import CsvImport, describe_first_edits
 from workers.provisioning.edits import identify_shell_user
 from workers.provisioning.route_csv import RouteImport
 from workers.provisioning.store import ChangedRecords
@@ -18,6 +18,7 @@ from workers.provisioning.table_files import TableFile
 from workers.runtime.peer_commands import APPLY_PROVISIONING_METHOD
 from workers.settings.sections import Config
 from workers.storage.setup import list_writable_database_urls
+from workers.system.progress import report_progress
 
 _MAX_ROUTES_CONFIRMED: Final = 5
 DRY_RUN_TEXT: Final = "Nothing was changed, because this is a dry run."
@@ -30,12 +31,12 @@ def import_csv(
     config: Config,
     send: CommandSender,
     file: TableFile,
-    parse: Callable[[TableFile, Progress], CsvImport],
+    parse: Callable[[TableFile], CsvImport],
     is_dry_run: bool,
 ) -> None:
     """Import a file into every database, or print what that would change."""
     with naming_file(file):
-        records = parse(file, TerminalProgressLine())
+        records = parse(file)
     for warning in records.warnings():
         warn(warning)
     committed: list[CommittedChange] = []
@@ -57,7 +58,8 @@ def import_csv(
 def _apply_import(config: Config, send: CommandSender, change: CommittedChange) -> None:
     """Have this node's server apply all of an import, and the peers confirm a sample of it."""
     is_clustered = config.cluster.is_clustering_enabled
-    for portion in change.split_import(is_clustered):
+    for number, portion in enumerate(change.split_import(is_clustered), 1):
+        report_progress("telling the server, part", number)
         if (response := send(config, APPLY_PROVISIONING_METHOD, portion.model_dump())) is None:
             if is_clustered:
                 warn("not yet in effect on the other nodes, because this node's server is not running")

@@ -1,4 +1,4 @@
-"""The shared parts of the imports of tenants, users and aliases: addresses, errors by line, warnings and progress.
+"""The shared parts of the imports of tenants, users and aliases: addresses, errors by line and warnings.
 
 The command line and the console take the same steps, of which none prints anything:
 
@@ -15,13 +15,10 @@ line, and `describe_first_edits` lists what changes. `ClusterProvisioner.apply_i
 from __future__ import annotations
 
 import re
-import sys
-import time
 import unicodedata
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from functools import partial
 from heapq import nsmallest
 from typing import Final
 
@@ -50,47 +47,12 @@ from workers.storage.setup import (
 from workers.storage.subscribers import (
     MAX_NAME_CHARS,
 )
+from workers.system.progress import report_progress
 
 _MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
 _MAX_EDITS_SHOWN: Final = 20
-_PROGRESS_INTERVAL_S: Final = 0.1
 
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
-
-
-class Progress:
-    """Receives the progress of an import, and ignores it."""
-
-    def show(self, activity: str, completed: int, total: int) -> None:
-        """Report how much of an activity is done."""
-
-    def clear(self) -> None:
-        """Report the end of an activity."""
-
-
-NO_PROGRESS: Final = Progress()
-
-
-class TerminalProgressLine(Progress):
-    """A progress line on standard error, shown only if that is a terminal."""
-
-    def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
-        self._next_update_at = 0.0
-
-    def show(self, activity: str, completed: int, total: int) -> None:
-        """Update the progress line on the terminal, at most ten times a second."""
-        if self._is_terminal and (now := time.monotonic()) >= self._next_update_at:
-            self._next_update_at = now + _PROGRESS_INTERVAL_S
-            percent = 100 * completed // max(total, 1)
-            line = f"\r\x1b[K{activity}: {completed:,} of {total:,} ({percent}%)"
-            print(line, end="", file=sys.stderr, flush=True)
-
-    def clear(self) -> None:
-        """Erase the progress line from the terminal."""
-        if self._is_terminal:
-            self._next_update_at = 0.0
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
 class CellError(SipherdError):
@@ -122,20 +84,17 @@ class RowErrors:
             raise SipherdError("\n".join(self._messages + more))
 
 
-def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None], progress: Progress) -> None:
+def parse_rows(sheet: TableReader, parse_row: Callable[[TableRow], None]) -> None:
     """Call `parse_row` for each row, and then raise one SipherdError that lists its errors by line."""
     errors = RowErrors()
-    try:
-        for record in sheet.records():
-            progress.show("Reading lines", record.line_number, sheet.line_count)
-            try:
-                parse_row(record)
-            except CellError as error:
-                errors.add(f"line {record.line_number}, column {sheet.describe_column(error.column)}: {error}")
-            except SipherdError as error:
-                errors.add(f"line {record.line_number}: {error}")
-    finally:
-        progress.clear()
+    for record in sheet.records():
+        report_progress("reading line", record.line_number, sheet.line_count)
+        try:
+            parse_row(record)
+        except CellError as error:
+            errors.add(f"line {record.line_number}, column {sheet.describe_column(error.column)}: {error}")
+        except SipherdError as error:
+            errors.add(f"line {record.line_number}: {error}")
     errors.raise_if_any()
 
 
@@ -146,9 +105,9 @@ class CsvImport(ABC):
 
     record_kind: str  # in the plural
 
-    def __init__(self, sheet: TableReader, config: Config, progress: Progress, tenant: str = "") -> None:
+    def __init__(self, sheet: TableReader, config: Config, tenant: str = "") -> None:
         self._csv_sheet = sheet
-        self._config, self._progress = config, progress
+        self._config = config
         self._tenant = normalize_domain_text(tenant)
         self._configured_domains = subscribers.local_domains(config)
         url = find_readable_database_url(config.storage.sql_urls)
@@ -159,7 +118,7 @@ class CsvImport(ABC):
         self._line_number_by_address: dict[UserAddress, int] = {}
         if not tenant:
             read_database(url, self._read_domainless_users)
-        parse_rows(sheet, self._parse_row, self._progress)
+        parse_rows(sheet, self._parse_row)
 
     def warnings(self) -> list[str]:
         """Return warnings about CSV rows that can be imported but may contain an error, such as an empty domain."""
@@ -182,7 +141,6 @@ class CsvImport(ABC):
     def build_request(self) -> WriteRequest:
         """Return the write of all rows. It accepts domains and group members that may be added later."""
         write = self._build_request()
-        write.on_progress = partial(self._progress.show, f"Writing {self.record_kind}")
         write.checks_references = False
         return write
 
@@ -199,8 +157,6 @@ class CsvImport(ABC):
                     connection.rollback()
         except ApiProblem as problem:
             raise SipherdError(describe_problem(problem)) from None
-        finally:
-            self._progress.clear()
         return count_outcomes(write, changes)
 
     @abstractmethod

@@ -13,7 +13,7 @@ from sqlalchemy import select
 
 from proxy.errors import SipherdError
 from workers.provisioning.changes import recording_edits
-from workers.provisioning.csv_import import TerminalProgressLine, parse_rows
+from workers.provisioning.csv_import import parse_rows
 from workers.provisioning.damaged_cells import check_name, is_reformatted_number, without_null
 from workers.provisioning.edits import Edit, encode_values
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, MAX_RULES_PER_ROUTE, Route, Rule
@@ -26,6 +26,7 @@ from workers.provisioning.table_stores import RouteStore
 from workers.settings.sections import Config
 from workers.storage.gateway_rows import parse_prefix_column
 from workers.storage.setup import open_database, report_database_errors
+from workers.system.progress import report_progress
 
 _RULE_COLUMNS: Final = tuple(Rule.model_fields)
 _SYNONYMS: Final = {"gwlist": "gateways", "gateway": "gateways", "carriers": "gateways", "code": "prefix"}
@@ -47,7 +48,7 @@ class RouteImport:
     def __init__(self, file: TableFile, config: Config, group: int) -> None:
         if not 0 <= group <= _MAX_GROUP:
             raise SipherdError(f"--group must be between 0 and {_MAX_GROUP}")
-        self._config, self._group, self._progress = config, group, TerminalProgressLine()
+        self._config, self._group = config, group
         self._rules_by_prefix: dict[str, list[Rule]] = defaultdict(list)
         self._lines_by_prefix: dict[str, list[int]] = defaultdict(list)
         self._rule_by_cells: dict[tuple[str, ...], Rule] = {}  # most rows differ only in the prefix
@@ -55,7 +56,7 @@ class RouteImport:
         self.warnings = sheet.warnings
         if "gateways" not in sheet.columns:
             raise SipherdError("the header has no column gateways")
-        parse_rows(sheet, self._parse_row, self._progress)
+        parse_rows(sheet, self._parse_row)
         if not self._rules_by_prefix:
             raise SipherdError("the file has a header but no routes, and would remove all routes of the group")
 
@@ -75,8 +76,6 @@ class RouteImport:
                 return counts
         except ApiProblem as problem:
             raise SipherdError(self._describe(problem)) from None
-        finally:
-            self._progress.clear()
 
     def _replace_routes(self, store: RouteStore, entries: Sequence[ApiWriteOperation[Route]]) -> Counter[str]:
         stored_ids = store.list_ids_in_group(self._group)
@@ -101,7 +100,7 @@ class RouteImport:
                 added=len(different) - len(changed), changed=len(changed), unchanged=len(step) - len(different)
             )
             store.changed_records.record_ids.update(entry.id for entry in different)
-            self._progress.show("Writing routes", start + len(step), len(entries))
+            report_progress("writing route", start + len(step), len(entries))
         if edits:
             values = encode_values({outcome: (None, count) for outcome, count in counts.items()})
             edits.add(Edit("import routes", str(self._group), store.kind, values=values))

@@ -17,7 +17,6 @@ from workers.settings.sections import Config
 RecordJson = dict[str, Any]  # a record as the API returns it
 # Takes the stored settings, the changes and the tenant's settings, and may raise InvalidSettings.
 SettingsCheck = Callable[[str, Mapping[str, Any], str, str], Mapping[str, Any]]
-ProgressCallback = Callable[[int, int], None]  # takes the number of records written, and their total
 BodyT = TypeVar("BodyT", bound=RequestBody)
 
 
@@ -68,7 +67,6 @@ class ProvisioningRecordStore(ABC, Generic[BodyT]):
 
     table_name: ClassVar[str]
     check_settings: SettingsCheck | None = None  # None if the policy declares no settings
-    on_progress: ProgressCallback | None = None
     checks_references = True
     now_ms = 0  # the time of a write
 

@@ -9,7 +9,7 @@ from proxy.errors import SipherdError
 from proxy.features.auth.directory_records import TENANT_NAME
 from workers.provisioning.account_cells import AccountCells, format_settings, format_table, validate_fields
 from workers.provisioning.changes import WriteRequest
-from workers.provisioning.csv_import import NO_PROGRESS, CsvImport, Progress, normalize_domain_text
+from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import without_null
 from workers.provisioning.models import HOST_REGEX, Tenant
 from workers.provisioning.spreadsheet import TableRow
@@ -28,10 +28,10 @@ class TenantImport(CsvImport):
 
     record_kind = "tenants"
 
-    def __init__(self, file: TableFile, config: Config, progress: Progress = NO_PROGRESS) -> None:
+    def __init__(self, file: TableFile, config: Config) -> None:
         self._cells = AccountCells(config, ("name", "number"), ("suspended",))
         self._tenants: dict[UserAddress, Tenant] = {}
-        super().__init__(self._cells.open_table(file, _COLUMNS), config, progress)
+        super().__init__(self._cells.open_table(file, _COLUMNS), config)
 
     def _add_record(self, record: TableRow) -> UserAddress:
         domain = without_null(record.cells["domain"])

@@ -16,7 +16,7 @@ from proxy.limits.bounds import MAX_PASSWORD_BYTES
 from proxy.storage import schema
 from workers.provisioning.account_cells import AccountCells, format_settings, format_table, validate_fields
 from workers.provisioning.changes import WriteRequest
-from workers.provisioning.csv_import import NO_PROGRESS, CsvImport, Progress, normalize_domain_text
+from workers.provisioning.csv_import import CsvImport, normalize_domain_text
 from workers.provisioning.damaged_cells import check_password, is_password_placeholder, without_null
 from workers.provisioning.models import User
 from workers.provisioning.spreadsheet import TableRow
@@ -55,7 +55,6 @@ class UserImport(CsvImport):
         config: Config,
         is_forced: bool = False,
         tenant: str = "",
-        progress: Progress = NO_PROGRESS,
     ) -> None:
         self._is_forced = is_forced
         self._users: dict[UserAddress, ImportedUser] = {}
@@ -67,7 +66,7 @@ class UserImport(CsvImport):
             sheet.columns
         ):
             raise SipherdError("the header has no column password or ha1")
-        super().__init__(sheet, config, progress, tenant)
+        super().__init__(sheet, config, tenant)
 
     def _build_request(self) -> WriteRequest:
         entries = [self._build_entry(*each) for each in self._users.items()]

@@ -264,9 +264,7 @@ class UserStore(_NamedRecordStore[User]):
         users, auth = [self._build_user_write(entry) for entry in entries], self.config.auth
         edit_row = partial(self._edit_row, entries)
         try:
-            outcomes = subscribers.write_users(
-                self.connection, users, auth.calculate_ha1, self.on_progress, auth.use_domain, edit_row
-            )
+            outcomes = subscribers.write_users(self.connection, users, auth.calculate_ha1, auth.use_domain, edit_row)
             if self._users_with_new_addresses:
                 require_unique_addresses(self.connection, self._users_with_new_addresses)
         except InvalidSubscriberError as error:

@@ -217,7 +217,6 @@ def write_users(
     connection: Connection,
     users: Sequence[SubscriberUpdate],
     needs_plaintext: bool,
-    on_progress: Callable[[int, int], None] | None = None,
     use_domain: bool = True,
     edit_row: RowEditor = lambda *_: {},
 ) -> list[SubscriberWriteResult]:
@@ -225,7 +224,6 @@ def write_users(
 
     `users` must not contain the same user twice. `needs_plaintext` is the value of `[auth]
     calculate_ha1`: if it is True, a user with hashes but no plaintext password is rejected.
-    `on_progress` is called with the number of users done so far and the total number.
     A new user must not have the name of another user's alias; without `use_domain`, in any domain.
 
     If InvalidSubscriberError is raised, the caller must roll the transaction back.
@@ -236,8 +234,6 @@ def write_users(
         writer = _SubscriberBatchWriter(connection, chunk, needs_plaintext, use_domain, edit_row)
         outcomes += [writer.queue_insert_or_update(index, user) for index, user in enumerate(chunk, len(outcomes))]
         writer.flush()
-        if on_progress is not None:
-            on_progress(len(outcomes), len(users))
     return outcomes
 
 

@@ -11,7 +11,6 @@ from sqlalchemy import Connection
 from proxy.errors import SipherdError
 from workers.provisioning.account_commands import run_query, run_transaction
 from workers.provisioning.commands import DRY_RUN_TEXT, CommandSender, naming_file, warn, write_table
-from workers.provisioning.csv_import import TerminalProgressLine
 from workers.provisioning.decks import store
 from workers.provisioning.decks.options import DeckOptions
 from workers.provisioning.spreadsheet import write_csv
@@ -27,7 +26,7 @@ def import_rates(
     """Print what a carrier's file changes, and store it unless this is a dry run."""
     stored = _read_stored_deck(config, carrier)
     with naming_file(file):
-        prepared = store.prepare_import(stored, file, options, wall_ms(), TerminalProgressLine())
+        prepared = store.prepare_import(stored, file, options, wall_ms())
     for warning in prepared.warnings:
         warn(warning)
     if not is_dry_run:

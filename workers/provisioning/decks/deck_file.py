@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from proxy.gateways.deck import BLOCKED, DELETED, MAX_PREFIX_DIGITS, DeckRow, Terms, pack_prefix, unpack_prefix
 from proxy.numbers.plan import find_plans
-from workers.provisioning.csv_import import CellError, Progress, RowErrors, parse_rows
+from workers.provisioning.csv_import import CellError, RowErrors, parse_rows
 from workers.provisioning.damaged_cells import without_null
 from workers.provisioning.decks.columns import DECK_LAYOUT, split_words
 from workers.provisioning.decks.options import DeckOptions
@@ -52,7 +52,7 @@ class _Source(NamedTuple):
 class DeckFile:
     """A validated rate deck. The constructor raises SipherdError with the line and column of each invalid cell."""
 
-    def __init__(self, file: TableFile, options: DeckOptions, now: int, progress: Progress) -> None:
+    def __init__(self, file: TableFile, options: DeckOptions, now: int) -> None:
         self._options, self._now = options, now
         self._table = table = _open_table(file)
         self.columns = table.columns
@@ -68,7 +68,7 @@ class DeckFile:
         self._has_other_origins = False
         self._repeats_country_code: dict[str, bool] = {}  # whether all area codes of a country begin with its code
         try:
-            parse_rows(table, self._add_row, progress)
+            parse_rows(table, self._add_row)
         except OverflowError as error:  # `parse_rows` would go on after a SipherdError
             raise SipherdError(str(error)) from None
         self._entries.sort()

@@ -13,8 +13,8 @@ from proxy.dialog.billing.rate import Rate
 from proxy.errors import SipherdError
 from proxy.gateways.deck import BLOCKED, DELETED, PRICED, TYPICAL_CALL_MS, Deck, DeckRow, Terms, unpack_prefix
 from proxy.gateways.rate_table import RateTable
-from workers.provisioning.csv_import import Progress
 from workers.provisioning.decks.deck_file import DeckFile, Timeline, drop_past
+from workers.system.progress import report_progress
 
 OUTCOMES: Final = ("added", "increased", "decreased", "blocked", "changed", "unchanged", "removed")
 _MAX_LISTED_INCREASES: Final = 10
@@ -39,7 +39,7 @@ class DeckChanges(NamedTuple):
     largest_increases: list[Increase]
 
 
-def merge_deck(old: Deck, file: DeckFile, is_partial: bool, now: int, progress: Progress) -> tuple[Deck, DeckChanges]:
+def merge_deck(old: Deck, file: DeckFile, is_partial: bool, now: int) -> tuple[Deck, DeckChanges]:
     """Return the deck that results from a file. Raise SipherdError if its lines contradict each other.
 
     A prefix keeps its stored price until the file's takes effect. Unless the file is partial, the prefixes that it
@@ -50,7 +50,7 @@ def merge_deck(old: Deck, file: DeckFile, is_partial: bool, now: int, progress: 
 
     def iter_rows() -> Iterator[DeckRow]:
         for number, (before, listed) in enumerate(_pair_timelines(old, file, now)):
-            progress.show("Comparing prefixes", number, max(number, len(old), file.row_count))
+            report_progress("comparing prefix", number, max(number, len(old), file.row_count))
             if not listed and not is_partial:
                 listed = [DeckRow(before[0].key, Terms(file.starts_at, DELETED), 0, before[0].destination)]
             elif is_partial and before:

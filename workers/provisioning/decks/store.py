@@ -19,7 +19,6 @@ from proxy.gateways.deck import PRICED, Deck
 from proxy.storage import schema
 from proxy.storage.provisioned import is_mass_deletion
 from workers.provisioning.changes import recording_edits
-from workers.provisioning.csv_import import NO_PROGRESS, Progress
 from workers.provisioning.decks.amounts import merge_currencies
 from workers.provisioning.decks.deck_file import DeckFile
 from workers.provisioning.decks.merge import DeckChanges, merge_deck
@@ -93,18 +92,13 @@ def _list_carrier_names(connection: Connection, config: Config) -> set[str]:
     return names.union(read_accounts(connection)) - {""}
 
 
-def prepare_import(
-    stored: StoredDeck, file: TableFile, options: DeckOptions, now_ms: int, progress: Progress = NO_PROGRESS
-) -> DeckImport:
+def prepare_import(stored: StoredDeck, file: TableFile, options: DeckOptions, now_ms: int) -> DeckImport:
     """Check a carrier's file, and return what importing it would change. Nothing is written."""
     now = now_ms // 1_000
-    parsed = DeckFile(file, options, now, progress)
+    parsed = DeckFile(file, options, now)
     currency = _choose_currency("" if options.exchange_rate else parsed.currency, stored, options.scope == "partial")
     old = Deck() if stored.encoded is None else decode_deck(stored.encoded)
-    try:
-        deck, changes = merge_deck(old, parsed, options.scope == "partial", now, progress)
-    finally:
-        progress.clear()
+    deck, changes = merge_deck(old, parsed, options.scope == "partial", now)
     removed = changes.counts["removed"]
     if not options.scope and is_mass_deletion(removed, sum(changes.counts.values()) - removed):
         raise SipherdError(
