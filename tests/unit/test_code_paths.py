@@ -17,6 +17,9 @@ from tests.support.workers.child_fixtures import context, lines, log  # noqa: F4
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateway_reloads import (
+    GatewayReload,
+)
 from workers.runtime.gateways import GatewayDefinitionSource, build_gateways
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config
@@ -85,7 +88,7 @@ def reads_a_row(context: ChildProcessContext) -> None:  # noqa: F811
     row = "INSERT INTO dispatcher (setid, destination) VALUES (1, 'sip:192.0.2.50')"
     run_in_db_transaction(url, lambda connection: [str(connection.exec_driver_sql(row).rowcount)])
     tables = GatewayTableLoader(context, [Database(url, context.log)])
-    tables.on_reload_requested(None)  # type: ignore[arg-type]
+    tables.on_reload_requested(GatewayReload().to_query())
     tables.start_load_if_due(0.0)
     assert tables._thread is not None
     tables._thread.join()

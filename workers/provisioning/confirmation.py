@@ -53,6 +53,7 @@ class CommittedChange(BaseModel):
     erased: list[_Address] = []
     table: str = ""
     record_ids: list[str] = []  # in that table
+    has_all_ids: bool = False
     checksum: str = ""  # this and the next: of the records in the database that was written
     profile_checksum: str = ""
     is_bulk: bool = False  # a part of a large import, which the peers find by themselves
@@ -74,6 +75,7 @@ class CommittedChange(BaseModel):
             erased=sorted(changes.erased_users),
             table=changes.table,
             record_ids=sorted(changes.record_ids) if changes.table else [],
+            has_all_ids=changes.has_all_ids,
         )
 
     def to_changes(self) -> ChangedRecords:
@@ -81,7 +83,7 @@ class CommittedChange(BaseModel):
         addresses = map(set, (self.changed, self.removed, self.released, self.revoked, self.to_hang_up))
         changed, removed, released, revoked, to_hang_up = addresses
         others = self.table, set(self.record_ids), set(self.tenants), set(self.edits), set(self.erased)
-        return ChangedRecords(changed, removed, released, revoked, to_hang_up, *others)
+        return ChangedRecords(changed, removed, released, revoked, to_hang_up, *others, self.has_all_ids)
 
     def split(self, size: int = _RECORDS_PER_PORTION) -> Iterator[CommittedChange]:
         """Yield portions with at most `size` items per list. Those that release addresses or end calls come last."""
@@ -92,9 +94,9 @@ class CommittedChange(BaseModel):
             lists = {name: getattr(self, name) for name in names}
             for start in range(0, max(map(len, lists.values())), size):
                 fields = {name: items[start : start + size] for name, items in lists.items()}
-                yield CommittedChange.model_construct(
-                    None, **fields, table=self.table if fields.get("record_ids") else ""
-                )
+                table = self.table if fields.get("record_ids") else ""
+                has_all_ids = self.has_all_ids and len(self.record_ids) <= size
+                yield CommittedChange.model_construct(None, **fields, table=table, has_all_ids=has_all_ids)
 
     def split_import(self, is_clustered: bool) -> Iterator[CommittedChange]:
         """Yield the portions in which this node applies all of an import, and then a sample that the peers confirm.

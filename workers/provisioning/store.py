@@ -10,8 +10,11 @@ from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 from sqlalchemy import Connection
 
 from workers.provisioning.edits import UNKNOWN_AUTHOR, Author, Edit
-from workers.provisioning.models import RequestBody
+from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, RequestBody
 from workers.provisioning.problems import FieldPath
+from workers.runtime.gateway_reloads import (
+    DR_RULES_TABLE,
+)
 from workers.settings.sections import Config
 
 RecordJson = dict[str, Any]  # a record as the API returns it
@@ -39,6 +42,11 @@ class RecordPage(NamedTuple):
     next: str | None
 
 
+def read_route_prefix(record_id: str) -> str:
+    """Return the prefix in a route's id; "" for the default route."""
+    return record_id.partition("/")[2].removeprefix(EMPTY_ROUTE_PREFIX_IN_URL)
+
+
 @dataclass
 class ChangedRecords:
     """The records that a write has changed, so that the running server can update its caches."""
@@ -55,7 +63,14 @@ class ChangedRecords:
     tenants: set[str] = field(default_factory=set)  # their domains
     edits: set[Edit] = field(default_factory=set)  # empty if all records were as requested already
     erased_users: set[tuple[str, str]] = field(default_factory=set)  # their history must be erased too
+    has_all_ids: bool = False  # whether `record_ids` is more than a sample
     author: Author = UNKNOWN_AUTHOR  # for the change log; a writer must set it
+
+    def list_route_prefixes(self) -> set[str] | None:
+        """Return the prefixes whose routing rules may have changed; None if they are not known."""
+        if self.table != DR_RULES_TABLE:
+            return set()
+        return {*map(read_route_prefix, self.record_ids)} if self.has_all_ids else None
 
 
 class ProvisioningRecordStore(ABC, Generic[BodyT]):

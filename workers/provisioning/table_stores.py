@@ -28,7 +28,6 @@ from proxy.storage.queries import encode_column_value
 from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, FieldChanges, build_edit, compare_records
 from workers.provisioning.gateway_fields import build_account, choose_set
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
-from workers.provisioning.prefix_search import build_prefix_query
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
 from workers.provisioning.store import (
     ApiWriteOperation,
@@ -37,11 +36,13 @@ from workers.provisioning.store import (
     ProvisioningRecordStore,
     RecordJson,
     RecordPage,
+    read_route_prefix,
 )
 from workers.settings.sections import Config
 from workers.storage import gateway_rows
 from workers.storage.gateway_accounts import NO_ACCOUNT, GatewayAccount, has_account_table, read_accounts, write_account
 from workers.storage.gateway_rows import read_text_column
+from workers.storage.prefix_search import build_prefix_query
 from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
 from workers.storage.row_writer import split_into_write_chunks
 
@@ -429,8 +430,9 @@ class RouteStore(SqlTableRepository[Route]):
         self._search_count += 1
         if self._has_all_rows or self._search_count > _MAX_PREFIX_SEARCHES:
             return super().load_record(record_id)
-        prefix = record_id.partition("/")[2].removeprefix(EMPTY_ROUTE_PREFIX_IN_URL)
-        result = self.connection.execute(*build_prefix_query(prefix, self.connection.dialect.name))
+        result = self.connection.execute(
+            *build_prefix_query(read_route_prefix(record_id), self.connection.dialect.name)
+        )
         self._add_rows(map(dict, result.mappings()))
         return record_id in self._rows_by_record_id
 

@@ -12,8 +12,12 @@ from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery, subsc
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.batch_scan import iter_batches
 from proxy.storage.provisioned import RATE_DECKS_TABLE, list_replicated_tables
-from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
+from proxy.storage.queries import encode_storage_query
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateway_reloads import (
+    DR_RULES_TABLE,
+    GatewayReload,
+)
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import (
     CLUSTERER_PSEUDO_WORKER_INDEX,
@@ -150,6 +154,6 @@ def _request_cached_table_reload(process_context: ChildProcessContext, table: st
     elif (gateway_sets and table in (RATE_DECKS_TABLE, DR_GATEWAYS_TABLE)) or any(
         each.table == DR_GATEWAYS_TABLE for each in gateway_sets
     ):
-        query = StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])
+        query = GatewayReload(None if table == DR_RULES_TABLE else ()).to_query()
         if not mailbox_for_storage_queries(process_context).put(encode_storage_query(query)):
             count_lost_message(process_context)

@@ -87,6 +87,8 @@ class GatewayRowParser:
         self._listeners = listeners
         self._gateway_names = set(names)
         self._timerec_indexes: dict[str, int] = {}
+        self.existence_by_rule_destination: dict[str, bool] = {}
+        self.has_unsearchable_prefix = False  # one with a separator that `build_prefix_query` may not find
 
     @property
     def routing_rule_time_conditions(self) -> list[str]:
@@ -94,6 +96,10 @@ class GatewayRowParser:
         refers to its condition by its index in this list.
         """
         return list(self._timerec_indexes)
+
+    def keep_time_conditions(self, time_conditions: Iterable[str]) -> None:
+        """Give an earlier parser's time conditions the same indexes. Call this before `parse_rules`."""
+        self._timerec_indexes = {text: index for index, text in enumerate(time_conditions)}
 
     def parse_gateway_sets(self, table: str, rows: Iterable[Row]) -> dict[GroupId, list[GatewayEntry]]:
         """Parse a gateway table and return its gateways by set id."""
@@ -143,11 +149,18 @@ class GatewayRowParser:
         """Parse the `dr_rules` rows into JSON rule lists, keyed by group and prefix."""
         encoded_rules: dict[tuple[GroupId, bytes], bytes] = {}
         rules_by_prefix: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
-        known_names = gateways | {f"#{name}" for name in carriers}
-        parse_gwlist = functools.cache(lambda text: _parse_gwlist(text, known_names))
+        known_names = list_rule_destinations(gateways, carriers)
+
+        @functools.cache
+        def parse_gwlist(text: Any) -> tuple[WeightedDestinationNames, list[str]]:
+            names = (part.partition("=")[0].strip() for part in _split_list(text))
+            self.existence_by_rule_destination |= {name: name in known_names for name in names}
+            return _parse_gwlist(text, known_names)
 
         def add_row(row: Row) -> None:
             prefix = parse_prefix_column(row, "prefix").encode()
+            if not (spelling := str(row.get("prefix"))).isprintable() or not spelling.isascii():
+                self.has_unsearchable_prefix = True
             if len(prefix) > MAX_PREFIX_DIGITS:
                 raise ValueError(f"a prefix has at most {MAX_PREFIX_DIGITS} digits")
             rule = DynamicRoutingRule(
@@ -245,6 +258,11 @@ class GatewayRowParser:
             except (KeyError, TypeError, ValueError) as error:
                 reason = f"no column {error}" if isinstance(error, KeyError) else str(error)
                 self.errors.append(GatewayRowProblem(table, _row_id(row), reason))
+
+
+def list_rule_destinations(gateways: set[str], carriers: Iterable[str]) -> set[str]:
+    """Return the names that a rule's `gwlist` may have."""
+    return gateways | {f"#{name}" for name in carriers}
 
 
 def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:

@@ -2,17 +2,18 @@
 
 Loading runs in its own thread with its own connection, because 100,000 rules take seconds and
 registrations must not wait. The previous snapshot stays in effect until the next is complete, even
-while the database is down.
+while the database is down. A request that names the changed prefixes reads only their rules.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +29,12 @@ from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
+from workers.runtime.gateway_reloads import (
+    DR_RULES_TABLE,
+    MAX_PATCHED_PREFIXES,
+    TABLE_DATA_KEY_FOR_REQUESTS,
+    GatewayReload,
+)
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLE_DATA_KEY_FOR_ACCOUNTS, gateway_snapshot_path
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
 from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, may_have_rate_decks
@@ -38,10 +45,17 @@ from workers.storage import kamailio_lcr, kamailio_rows
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.gateway_accounts import read_accounts
-from workers.storage.gateway_rows import GatewayRowParser, GatewayRowProblem, Row, read_text_column
+from workers.storage.gateway_rows import (
+    GatewayRowParser,
+    GatewayRowProblem,
+    Row,
+    list_rule_destinations,
+    read_text_column,
+)
 from workers.storage.kamailio_schema import KamailioSchemaDetector
 from workers.storage.query_handlers import ADDRESS_COLUMNS
 from workers.storage.rate_files import remove_rate_files, update_rate_files
+from workers.storage.route_patches import RuleDependencies, RulePatch
 from workers.storage.setup import read_database
 
 LOAD_RETRY_DELAY_S: Final = 5.0
@@ -51,6 +65,7 @@ _FETCH_BATCH_ROWS: Final = 1_000
 _MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
 # a process that has just read the generation may still open the previous snapshot
 MAX_SNAPSHOT_FILES: Final = 2
+_REMEMBERED_REQUESTS: Final = 256  # more than can wait at once
 _KAMAILIO_ROUTING_TABLES: Final = {
     "dr_gateways": ("dr_gateways", kamailio_rows.convert_dr_gateway),
     "dr_carriers": ("dr_gw_lists", kamailio_rows.convert_dr_gateway_list),
@@ -94,6 +109,10 @@ class GatewayTableLoader:
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
         self._is_load_requested = False
+        self._changed_prefixes: set[str] | None = None  # since the last load began; None stands for all
+        self._request_ids: deque[str] = deque(maxlen=_REMEMBERED_REQUESTS)
+        # The database and the dependencies of the published rules, if they can be patched. The thread owns it.
+        self._rule_source: tuple[str, RuleDependencies] | None = None
         self._has_had_reload_request = False
         self.load_error = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
@@ -117,8 +136,15 @@ class GatewayTableLoader:
                 self._gateway_state_table.publish_gateway_list_version(generation)
                 return
 
-    def on_reload_requested(self, _query: StorageQuery) -> None:
-        """Schedule a reload of the tables, as requested by a management command."""
+    def on_reload_requested(self, query: StorageQuery) -> None:
+        """Schedule a reload of the tables, as requested by a management command or after a change of their rows."""
+        request = GatewayReload.from_query(query)
+        if request.prefixes is None or self._changed_prefixes is None:
+            self._changed_prefixes = None
+        else:
+            self._changed_prefixes.update(request.prefixes)
+        if request.id:
+            self._request_ids.append(request.id)
         self._has_had_reload_request = True
         self._is_load_requested = True
 
@@ -131,13 +157,15 @@ class GatewayTableLoader:
         configured_tables = configured_gateway_tables(self._process_context.config)
         if configured_tables.gateway_sets is not self._gateway_set_settings:
             self._gateway_set_settings = configured_tables.gateway_sets
+            self._changed_prefixes = None
             self._is_load_requested |= configured_tables.has_tables or may_have_rate_decks(self._process_context.config)
         if not self._is_load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
             self._is_load_requested = False
             self._gateway_state_table.set_loading_from_db(True)
-            args = (self._tables_for_new_config or configured_tables,)
+            prefixes, self._changed_prefixes = self._changed_prefixes, set()
+            args = (self._tables_for_new_config or configured_tables, prefixes, [*self._request_ids])
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
@@ -165,6 +193,7 @@ class GatewayTableLoader:
             )
             self._tables_for_new_config = combined if has_more else None
             self._is_load_requested |= has_more
+            self._changed_prefixes = None
         pending_tables = self._tables_for_new_config
         if pending_tables and self._last_loaded_tables is not pending_tables and now < self._config_reload_deadline:
             return None
@@ -176,9 +205,11 @@ class GatewayTableLoader:
 
         return commit
 
-    def _run_loader_thread(self, configured_tables: ConfiguredGatewayTables) -> None:
+    def _run_loader_thread(
+        self, configured_tables: ConfiguredGatewayTables, prefixes: Collection[str] | None, request_ids: Sequence[str]
+    ) -> None:
         try:
-            self._load(configured_tables)
+            self._load(configured_tables, prefixes, request_ids)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
             self._process_context.log.error("cannot load gateways", reason=repr(error))
             self.load_error = repr(error)
@@ -187,14 +218,24 @@ class GatewayTableLoader:
             self._last_loaded_tables = configured_tables
             self._gateway_state_table.set_loading_from_db(False)
 
-    def _load(self, configured_tables: ConfiguredGatewayTables) -> None:
+    def _load(
+        self,
+        configured_tables: ConfiguredGatewayTables,
+        prefixes: Collection[str] | None = None,
+        request_ids: Sequence[str] = (),
+    ) -> None:
+        source, self._rule_source = self._rule_source, None  # after a failure, the next load reads all rules
         for main_loop_database in self._databases:
             if not main_loop_database.breaker.is_enabled:
                 continue
             url = main_loop_database.url.render_as_string(hide_password=False)
             database = Database(url, self._process_context.log, is_read_only=True)
+            patch = None
+            if source and source[0] == url and prefixes is not None and len(prefixes) <= MAX_PATCHED_PREFIXES:
+                patch = RulePatch(prefixes, source[1])
             try:
-                self._load_from(database, configured_tables)
+                dependencies = self._load_from(database, configured_tables, patch, request_ids)
+                self._rule_source = None if dependencies is None else (url, dependencies)
                 self.load_error = ""
                 break
             except DatabaseUnavailable:
@@ -210,9 +251,19 @@ class GatewayTableLoader:
             self._is_load_requested = True
         self._gateway_state_table.count_db_load_attempt()
 
-    def _load_from(self, database: Database, configured_tables: ConfiguredGatewayTables) -> None:
+    def _load_from(
+        self,
+        database: Database,
+        configured_tables: ConfiguredGatewayTables,
+        patch: RulePatch | None,
+        request_ids: Sequence[str],
+    ) -> RuleDependencies | None:
+        """Publish a database's tables, and return what a patch of their rules needs; None if there can be none."""
         config, log = self._process_context.config, self._process_context.log
-        tables = database.run_in_transaction(lambda each: _read_gateway_tables(each, configured_tables, config))
+        read = partial(_read_gateway_tables, configured_tables=configured_tables, config=config)
+        tables = database.run_in_transaction(partial(read, patch=patch))
+        if tables.patch and not self._route_snapshots_kept_open[-1].has_room_for(len(tables.encoded_routing_rules)):
+            tables = database.run_in_transaction(read)
         previous = self._read_published_metadata()
         previous_decks = previous.get(TABLE_DATA_KEY_FOR_DECKS, {})
         decks = update_rate_files(database, config.node.runtime_dir, previous_decks, log)
@@ -220,11 +271,13 @@ class GatewayTableLoader:
         if not (
             configured_tables.has_tables or decks or previous_decks or has_accounts or self._has_had_reload_request
         ):
-            return  # most nodes need no snapshot
-        self._write_snapshot(tables.encoded_routing_rules, tables.snapshot_metadata | {TABLE_DATA_KEY_FOR_DECKS: decks})
+            return None  # most nodes need no snapshot
+        requests = {TABLE_DATA_KEY_FOR_REQUESTS: request_ids} if tables.patch else {}
+        self._write_snapshot(tables, tables.snapshot_metadata | {TABLE_DATA_KEY_FOR_DECKS: decks} | requests)
         remove_rate_files(config.node.runtime_dir, {*decks.values(), *previous_decks.values()})
         if configured_tables.has_tables or has_accounts:
             self._log_loaded_tables(tables)
+        return tables.rule_dependencies
 
     def _read_published_metadata(self) -> dict[str, Any]:
         snapshots = self._route_snapshots_kept_open
@@ -236,20 +289,24 @@ class GatewayTableLoader:
             self._process_context.log.error("gateway row ignored", **row_error._asdict())
         for row_warning in parser.warnings[:_MAX_LOGGED_ROW_ERRORS]:
             self._process_context.log.warning("gateway row used in part", **row_warning._asdict())
+        patch, rules = loaded_tables.patch, loaded_tables.encoded_routing_rules
+        counts = {"changed_prefixes": len(patch.prefixes)} if patch else {"prefixes": len(rules)}
         self._process_context.log.info(
-            "gateways loaded",
-            gateways=loaded_tables.gateway_count,
-            prefixes=len(loaded_tables.encoded_routing_rules),
-            ignored=len(parser.errors),
+            "gateways loaded", gateways=loaded_tables.gateway_count, **counts, ignored=len(parser.errors)
         )
 
-    def _write_snapshot(self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]) -> None:
+    def _write_snapshot(self, tables: LoadedGatewayTables, metadata: dict[str, Any]) -> None:
         directory: Path = self._process_context.config.node.runtime_dir
         generation = self._gateway_state_table.db_gateway_list_version + 1
         path = gateway_snapshot_path(directory, generation)
         path.unlink(missing_ok=True)
         encoded_metadata = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
-        table = RouteTable.create_table_file(str(path), rules, len(metadata["times"]), encoded_metadata)
+        contents = tables.encoded_routing_rules, len(metadata["times"]), encoded_metadata
+        if tables.patch is None:
+            table = RouteTable.create_table_file(str(path), *contents)
+        else:
+            previous = self._route_snapshots_kept_open[-1]
+            table = previous.create_patched_file(str(path), tables.patch.list_replaced_keys(), *contents)
         now = datetime.now(UTC)
         for index, timerec in enumerate(metadata["times"]):  # the timekeeper takes over within a second
             table.set_time_window_active(index, parse_timerec(timerec)(now))
@@ -293,6 +350,8 @@ class LoadedGatewayTables(NamedTuple):
     gateway_count: int
     encoded_routing_rules: dict[tuple[int, bytes], bytes]
     snapshot_metadata: dict[str, Any]
+    patch: RulePatch | None  # if only the rules of its prefixes were read
+    rule_dependencies: RuleDependencies | None  # None if a later change must read all rules again
 
 
 class _GatewayTableReader:
@@ -316,6 +375,11 @@ class _GatewayTableReader:
             [*_iter_table_rows(self._connection, name)] for name in kamailio_lcr.LCR_TABLE_NAMES
         )
         return kamailio_lcr.LcrTables(gateways, rules, targets, int(time.time()))
+
+    @property
+    def has_opensips_rules(self) -> bool:
+        """True if the routing rules need no conversion from Kamailio's tables."""
+        return self.lcr_tables is None and DR_GATEWAYS_TABLE not in self._kamailio_tables.kamailio_table_names
 
     def _has_rows(self, table: str) -> bool:
         if table not in self._kamailio_tables.existing_tables:
@@ -345,9 +409,9 @@ class _GatewayTableReader:
 
 
 def _read_gateway_tables(
-    connection: Connection, configured_tables: ConfiguredGatewayTables, config: Config
+    connection: Connection, configured_tables: ConfiguredGatewayTables, config: Config, patch: RulePatch | None = None
 ) -> LoadedGatewayTables:
-    """Read and parse all configured gateway tables, streaming the rules in batches."""
+    """Read and parse all configured gateway tables. Of the rules, only those of `patch` are read if that suffices."""
     sets, listeners = configured_tables.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     configured_names = [name for item in sets.values() for name in item.members]
@@ -359,7 +423,7 @@ def _read_gateway_tables(
     )
     groups: dict[str, dict[int, Any]] = {}
     metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
-    rules: dict[tuple[int, bytes], bytes] = {}
+    names: set[str] = set()
     if configured_tables.uses_rtpengine_table:
         metadata[TABLE_DATA_KEY_FOR_RTPENGINE_ROWS] = reader.parse_media_relays(source.rows("rtpengine"))
     for set_name, group in sets.items():
@@ -371,15 +435,24 @@ def _read_gateway_tables(
             names = {entry.name for item in groups[set_name].values() for entry in item}
             metadata["carriers"] = reader.parse_carriers(carriers, names)
             metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
-            rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
-            reader.errors += source.lcr_tables.errors if source.lcr_tables else ()
+    can_patch = is_routed and source.has_opensips_rules
+    if patch and can_patch and patch.applies_to(list_rule_destinations(names, metadata["carriers"])):
+        reader.keep_time_conditions(patch.dependencies.time_conditions)
+        rule_rows, dependencies = patch.read_rows(connection), patch.dependencies
+    else:
+        patch, dependencies = None, RuleDependencies()
+        rule_rows = source.rows(DR_RULES_TABLE) if is_routed else iter(())
+    rules = reader.parse_rules(rule_rows, names, metadata["carriers"])
+    reader.errors += source.lcr_tables.errors if is_routed and source.lcr_tables else ()
     loaded_entries = [entry for sets_by_id in groups.values() for item in sets_by_id.values() for entry in item]
     metadata["later"] = {
         entry.name: entry.non_empty_optional_fields for entry in loaded_entries if entry.non_empty_optional_fields
     }
     accounts = metadata[TABLE_DATA_KEY_FOR_ACCOUNTS] = _read_accounts(connection, reader, sets, groups)
     metadata |= {"times": reader.routing_rule_time_conditions, "read_at": int(time.time())}
-    return LoadedGatewayTables(reader, len(loaded_entries) + (0 if is_routed else len(accounts)), rules, metadata)
+    gateway_count = len(loaded_entries) + (0 if is_routed else len(accounts))
+    extended = dependencies.extend(reader, rules) if can_patch and not reader.has_unsearchable_prefix else None
+    return LoadedGatewayTables(reader, gateway_count, rules, metadata, patch, extended)
 
 
 def _read_accounts(

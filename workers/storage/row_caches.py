@@ -11,13 +11,18 @@ from proxy.features.auth.directory_records import TENANT_NAME
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage.provisioned import GATEWAY_ACCOUNTS_TABLE, RATE_DECKS_TABLE, TENANTS_TABLE
-from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateway_reloads import (
+    DR_RULES_TABLE,
+    MAX_PATCHED_PREFIXES,
+    GatewayReload,
+)
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import clear_subscriber_cache, get_subscriber_cache, subscriber_cache_keys
 from workers.storage.directory_loader import DirectoryLoader
 from workers.storage.gateway_tables import GatewayTableLoader
+from workers.storage.route_patches import read_prefix
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
 CACHED_TABLE_ID_BY_NAME: Final = {
@@ -31,6 +36,16 @@ _KEY_COLUMN_COUNT_BY_TABLE: Final = {"subscriber": 2, "dbaliases": 2, "uri": 3}
 MAX_CHANGED_USERS_BEFORE_SCAN: Final = 5_000
 
 ChangedKeysByTable = Mapping[str, list[list[str]]]
+
+
+def _list_changed_prefixes(changes: ChangedKeysByTable) -> set[str] | None:
+    """Return the prefixes of the changed routing rules; None if they are many, or if a key is unknown."""
+    keys = changes.get(DR_RULES_TABLE, [])
+    if len(keys) > MAX_PATCHED_PREFIXES or not all(keys):
+        return None
+    # The key of a row without a prefix has the text of None.
+    spellings = {key[0] for key in keys} | {"" for key in keys if key[0] == str(None)}
+    return {prefix for each in spellings if (prefix := read_prefix({"prefix": each})) is not None}
 
 
 class RowCacheInvalidator:
@@ -62,7 +77,7 @@ class RowCacheInvalidator:
         }
         names = {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}
         if gateway_tables & names or (config.gateways and changes.keys() & {DR_GATEWAYS_TABLE, GATEWAY_ACCOUNTS_TABLE}):
-            self._gateway_loader.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
+            self._gateway_loader.on_reload_requested(GatewayReload(_list_changed_prefixes(changes)).to_query())
         self._directory_loader.mark_changed((TENANT_NAME, key[-1]) for key in changes.get(TENANTS_TABLE, ()) if key)
         if _KEY_COLUMN_COUNT_BY_TABLE.keys() & changes.keys():
             self._invalidate_users(changes, has_same_passwords)

@@ -96,6 +96,7 @@ def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, 
                 deployment = deploy(data, size, directory / f"{size}-{len(prefix)}")
                 for sample in _measure(args, deployment, interfaces, failures):
                     samples[prefix + sample.name][size].append(sample)
+                    print(f"{size} users, {prefix}{sample.name}: {_summarise([sample])}", file=sys.stderr, flush=True)
     rows = {name: {size: _summarise(each) for size, each in by_size.items()} for name, by_size in samples.items()}
     return {"sizes": sizes, "rows": rows, "failures": failures}, not failures
 

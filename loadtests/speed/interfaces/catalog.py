@@ -37,6 +37,7 @@ EXEMPTIONS: Final = {
     "sipherd reset-helper": "It is a service that runs until it is stopped.",
     "sipherd setup": _MACHINE_SETUP,
     "sipherd cluster init": _MACHINE_SETUP,
+    "sipherd cluster export": "It reads only the configuration, for `cluster join`.",
     "sipherd cluster join": _MACHINE_SETUP,
     "sipherd cluster apply": _SSH,
     "sipherd cluster agent": _SSH,

@@ -43,8 +43,9 @@ def list_commands(round_number: int) -> Iterator[Steps]:
     yield from _list_imports()
     yield (change("reload", "reloaded"),)
     yield (change("upgrade", "upgraded"),)
-    archive, packed = f"backup{round_number}.tar.gz", Baseline("tar, gzip -1", "tar cS users.db var | gzip -1")
-    unpacked = Baseline("gzip -d", f"exec gzip -dc {archive}")
+    archive = f"backup{round_number}.tar.gz"
+    unpacked = Baseline("gzip -d", f"gzip -dc {archive}")
+    packed = Baseline("gzip -d, gzip -1", f"{unpacked.command} | gzip -1")
     yield (
         Command(f"backup {archive}", archive, packed),
         Command("stop", ""),

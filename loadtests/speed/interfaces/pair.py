@@ -13,7 +13,6 @@ from loadtests.speed.interfaces.routes import ROUTE, list_record_steps
 def list_pair_cases(_round_number: int) -> Iterator[Steps]:
     """Yield the cases."""
     yield (Command("cluster status", "node", statuses=(0, 2)),)  # the pair has no virtual IP
-    yield (Command("cluster export", "sipherd.toml"),)
     yield (Command("cluster versions --init", "1"),)
     yield list_record_steps("users", "new{}@" + LARGE_TENANT, {"password": "secret"})
     yield list_record_steps("routes", "0/1212{}", ROUTE)

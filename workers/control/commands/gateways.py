@@ -7,9 +7,10 @@ health checks.
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
@@ -38,7 +39,7 @@ from proxy.shm.gateway_table import (
     RESPONSE_TIMEOUTS_COUNTER,
     STATE_CHANGED_AT_FIELD,
 )
-from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
+from proxy.storage.queries import encode_storage_query
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -51,6 +52,10 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.declaration import Scope, command
 from workers.runtime.child import ChildProcessContext
+from workers.runtime.gateway_reloads import (
+    TABLE_DATA_KEY_FOR_REQUESTS,
+    GatewayReload,
+)
 from workers.runtime.gateways import (
     DISPATCHER_TABLE,
     GatewayDefinitionSource,
@@ -104,24 +109,35 @@ class GatewayTableCommands(CommandGroup):
         row = self._state_table.find_row(entry.name.encode())
         return row if row >= 0 else self._state_table.find_or_allocate_row(entry.name.encode(), int(time.time()))
 
-    def reload_tables(self) -> None:
-        """Make the storage process reload the gateway tables, and wait until it has."""
+    def reload_tables(self, prefixes: Collection[str] | None = None) -> None:
+        """Make the storage process reload the gateway tables, and wait until it has.
+
+        With `prefixes`, it need not read the routing rules of any other.
+        """
         # A load already in progress may have missed the operator's latest changes.
         self._poll_until(lambda: None if self._state_table.is_loading_from_db else True, _GATEWAY_RELOAD_TIMEOUT_S)
         old_generation = self._state_table.db_gateway_list_version
-        load_attempts = self._state_table.db_load_attempts
-        query = encode_storage_query(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, []))
-        if not mailbox_for_storage_queries(self._process_context).put(query):
+        old_attempts = self._state_table.db_load_attempts
+        request = GatewayReload(prefixes, secrets.token_hex(8))
+        if not mailbox_for_storage_queries(self._process_context).put(encode_storage_query(request.to_query())):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
-        if (
-            self._poll_until(
-                lambda: self._state_table.db_load_attempts != load_attempts or None, _GATEWAY_RELOAD_TIMEOUT_S
-            )
-            is None
-        ):
+
+        def is_loaded() -> bool | None:
+            attempts = self._state_table.db_load_attempts - old_attempts
+            snapshots = self._state_table.db_gateway_list_version - old_generation
+            if attempts and snapshots and self._has_snapshot_for(request):
+                return True
+            if attempts > snapshots:
+                raise CommandError(SERVER_ERROR, "Failed to reload")
+            return None
+
+        if not self._poll_until(is_loaded, _GATEWAY_RELOAD_TIMEOUT_S):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._state_table.db_gateway_list_version == old_generation:
-            raise CommandError(SERVER_ERROR, "Failed to reload")
+
+    def _has_snapshot_for(self, request: GatewayReload) -> bool:
+        """Return False if the published snapshot has read only the rules that other requests have named."""
+        self._gateway_definitions.reload_if_changed(self._process_context.config.gateways)
+        return request.id in self._gateway_definitions.data_from_database.get(TABLE_DATA_KEY_FOR_REQUESTS, [request.id])
 
 
 class GatewayCommands(GatewayTableCommands):

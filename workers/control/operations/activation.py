@@ -53,7 +53,7 @@ class ProvisioningChangeApplier(CommandGroup):
         """
         with self._applying():
             if changes.table:
-                self._reload_table(changes.table)
+                self._reload_table(changes)
             if changes.changed_users_and_aliases or changes.removed_users or changes.tenants:
                 self._invalidate_cached_users(changes)
             for aor in aors_of(changes.released_addresses, self._process_context.config):
@@ -96,8 +96,8 @@ class ProvisioningChangeApplier(CommandGroup):
             # storage and the clusterer pass on removed registrations
             self._process_context.waker_for_table_change_readers.wake_readers()
 
-    def _reload_table(self, table: str) -> None:
-        process_context = self._process_context
+    def _reload_table(self, changes: ChangedRecords) -> None:
+        process_context, table = self._process_context, changes.table
         if table in _RELOAD_COMMAND_BY_TABLE:
             self._control_command_registry.call(_RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
@@ -105,7 +105,7 @@ class ProvisioningChangeApplier(CommandGroup):
             for _ in range(2):
                 refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_CACHED_TABLES)
         elif may_have_rate_decks(process_context.config):  # gateways, routes and decks are loaded together
-            GatewayTableCommands(process_context).reload_tables()
+            GatewayTableCommands(process_context).reload_tables(changes.list_route_prefixes())
             refresh_caches_in_all_workers(process_context, InternalMessage.APPLY_AND_CONFIRM_GATEWAYS)
 
     def _invalidate_cached_users(self, changes: ChangedRecords) -> None:

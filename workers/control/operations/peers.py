@@ -57,8 +57,11 @@ class ClusterProvisioner(CommandGroup):
             announce_entries(context, bool(changes.erased_users))
         if context.config.cluster.provisioned and is_clustered:
             self._notify_replication(changes, is_bulk)
+        # A notice names no rows, so a peer would read all routes. It gets one only if it does not confirm these.
+        unconfirmed_table = changes.table if changes.list_route_prefixes() else ""
         if is_clustered and not is_bulk:  # a peer denies a removed user at once, even if its database still has the row
-            self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=changes.table))
+            table = "" if unconfirmed_table else changes.table
+            self._applier.notify_peers(ChangedRecords(removed_users=changes.removed_users, table=table))
         self._applier.apply_to_running_server(changes)
         if is_clustered and not is_bulk:
             for portion in CommittedChange.from_changes(replace(changes, edits=set(), erased_users=set())).split():
@@ -68,7 +71,8 @@ class ClusterProvisioner(CommandGroup):
                     request = PeerRequest(APPLY_PROVISIONING_METHOD, portion.model_dump())
                     pending += describe_failures(ask_peers(context, request))
             if pending:
-                self._applier.notify_peers(ChangedRecords(changes.changed_users_and_aliases - changes.removed_users))
+                users = changes.changed_users_and_aliases - changes.removed_users
+                self._applier.notify_peers(ChangedRecords(users, table=unconfirmed_table))
         self._applier.end_calls(changes)
         self._applier.forget_spending(changes)
         for user in sorted(changes.erased_users):  # last, because removing the registrations adds to the history

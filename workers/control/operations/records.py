@@ -135,6 +135,7 @@ def store_write(context: OperationContext, write: WriteRequest) -> WriteResult:
 
     def store(changes: ChangedRecords, connection: Connection) -> WriteResult:
         changes.record_ids |= {entry.id for entry in write.records_to_put} | dict(write.ids_to_delete).keys()
+        changes.has_all_ids = True
         created, deleted = write_in_transaction(context, write, changes, connection)
         stored = write.store_class(connection, context.config, changes)
         is_single = len(write.records_to_put) == 1
