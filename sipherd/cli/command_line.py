@@ -604,10 +604,10 @@ COMMANDS.extend(RATE_SUBCOMMANDS)
 @register_subcommand("db export", CONFIG_ARGUMENT)
 def db_export(config: Path) -> None:
     """Write the users and their password hashes to standard output as CSV."""
-    from workers.provisioning.user_csv import export_users
+    from workers.provisioning.user_export import export_users
 
     settings = load_database_config(config)
-    print(export_users(first_sql_url(settings), settings), end="")
+    export_users(first_sql_url(settings), settings, sys.stdout)
 
 
 @register_subcommand("db rows", CONFIG_ARGUMENT)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -156,7 +156,7 @@ def check_settings(config: Path) -> None:
     from proxy.features.auth.user_settings import merge_settings
     from workers.provisioning.settings_text import require_settings_schema
     from workers.provisioning.tenant_commands import list_tenants
-    from workers.provisioning.user_csv import read_all_users
+    from workers.provisioning.user_export import read_all_users
     from workers.storage.aliases import address_in_row
     from workers.storage.directory_rows import settings_text
 
@@ -167,12 +167,19 @@ def check_settings(config: Path) -> None:
     lines = [f"{domain}: {problem}" for domain, text in tenants.items() for problem in schema.load(text).problems]
     valid_texts = {x: merge_settings("", schema.load(text).valid_values) or "" for x, text in tenants.items()}
 
-    def describe(row: Any) -> list[str]:
-        user = address_in_row(row)
-        problems = schema.load(settings_text(row.get("settings")), valid_texts.get(user[1], "")).problems
-        return [f"{'@'.join(user)}: {problem}" for problem in problems]
+    @cache  # most users have the same few settings
+    def list_problems(text: str, inherited: str) -> list[str]:
+        return [*map(str, schema.load(text, inherited).problems)]
 
-    lines += sorted(line for each in read_all_users(first_sql_url(settings), describe) for line in each)
+    def check_page(page: Mapping[str, Sequence[Any]]) -> None:
+        for name, domain, value in zip(page["username"], page["domain"], page["settings"], strict=True):
+            user = address_in_row({"username": name, "domain": domain})
+            problems = list_problems(settings_text(value), valid_texts.get(user[1], ""))
+            user_lines.extend(f"{'@'.join(user)}: {problem}" for problem in problems)
+
+    user_lines: list[str] = []
+    read_all_users(first_sql_url(settings), check_page)
+    lines += sorted(user_lines)
     if lines:
         print(*format_result_lines(lines), sep="\n")
         raise SystemExit(1)

@@ -21,7 +21,6 @@ from tests.storage.conftest import only_on
 from workers.provisioning.alias_csv import AliasImport
 from workers.provisioning.change_log import list_changes
 from workers.provisioning.changes import WriteRequest, write_records
-from workers.provisioning.csv_import import count_outcomes, describe_problem
 from workers.provisioning.edits import PlainAuthor, describe_edits
 from workers.provisioning.erasure import describe_remains
 from workers.provisioning.problems import ApiProblem
@@ -65,6 +64,11 @@ class Records:
         with self.engine.begin() as connection:
             write_records(connection, self.config, write, changes)
         return changes
+
+    def write_import(self, rows):
+        changes = ChangedRecords(author=ANNA)
+        with self.engine.begin() as connection:
+            return rows.write(lambda each: write_records(connection, self.config, each, changes), changes)
 
     def put(self, path, **fields):
         name, _, record_id = path.partition("/")
@@ -180,16 +184,16 @@ def test_import_is_confined_to_a_tenant(records, capsys):
     def parse(kind, content):
         return kind(TableFile(content.encode(), "upload.csv"), records.config, tenant="b.example")
 
-    write = parse(UserImport, "username,password\nbob,secret\n").build_request()
-    assert count_outcomes(write, records.write(write)) == {"added": 1, "changed": 0, "unchanged": 0}
+    counts = records.write_import(parse(UserImport, "username,password\nbob,secret\n"))
+    assert counts == {"added": 1, "changed": 0, "unchanged": 0}
     assert records.summarize() == [("add user", BOB, {"password": True})]
     with pytest.raises(SipherdError, match=r"line 2: the username is not in the domain b\.example"):
         parse(UserImport, f"username,password\n{ANN},secret\n")
     with pytest.raises(SipherdError, match="line 2: the alias is not in the domain"):
         parse(AliasImport, "alias,user\n1@a.example,bob\n")
     with pytest.raises(ApiProblem) as caught:
-        records.write(parse(AliasImport, "alias,user\n1,bob\n2,eve\n").build_request())
-    assert describe_problem(caught.value) == "line 3: user eve@b.example does not exist"
+        records.write_import(parse(AliasImport, "alias,user\n1,bob\n2,eve\n"))
+    assert str(caught.value) == "line 3: user eve@b.example does not exist"
     assert capsys.readouterr() == ("", "")
 
 
@@ -268,7 +272,7 @@ def test_databases_copy_each_others_entries_and_erasures(records, new_url, tmp_p
     other.put(f"users/{ANN}", no_password=True, display_name="Smith")
     other.put(f"users/{BOB}", no_password=True)
     content = "username,ha1\n" + "".join(f"{number},none\n" for number in range(1_000, 1_600))
-    records.write(UserImport(TableFile(content.encode()), records.config).build_request())
+    records.write_import(UserImport(TableFile(content.encode()), records.config))
     records.delete(f"users/{ANN}", erases=True)
     assert [copy(*each) for each in [(other, records), (records, other)] * 3][-2:] == [0, 0]
     entries = records.page(limit=999).items

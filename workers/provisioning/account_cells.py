@@ -97,11 +97,14 @@ def format_settings(values: SettingValues) -> dict[str, str]:
     return {_SETTING_PREFIX + name: format_setting(value) for name, value in values.items()}
 
 
+def order_columns(columns: set[str], order: Sequence[str]) -> list[str]:
+    """Return the header of an export. The settings follow the columns in `order`."""
+    return [each for each in order if each in columns] + sorted(columns.difference(order))
+
+
 def format_table(rows: Sequence[Mapping[str, str]], required: Iterable[str], order: Sequence[str]) -> str:
-    """Return rows as CSV, with the required columns and all that a row has. The settings follow those in `order`."""
-    used_columns = set(required).union(*rows)
-    header = [column for column in order if column in used_columns]
-    header += sorted(used_columns.difference(header))
+    """Return rows as CSV, with the required columns and all that a row has."""
+    header = order_columns(set(required).union(*rows), order)
     file = io.StringIO()
     write_csv(file, [header])
     write_csv(file, ([cells.get(column, "") for column in header] for cells in rows))

@@ -4,12 +4,11 @@ The command line and the console take the same steps, of which none prints anyth
 
     records = UserImport(TableFile(data, name), config, tenant="acme.example")  # or AliasImport; raises SipherdError
     warnings = records.warnings()
-    write, changes = records.build_request(), ChangedRecords(author=operator)
-    write_records(connection, config, write, changes)  # for a preview, roll back afterwards
-    counts = count_outcomes(write, changes)
+    changes = ChangedRecords(author=operator)
+    counts = records.write(lambda each: write_records(connection, config, each, changes), changes)
 
-The text of the SipherdError has a line for each error. `describe_problem` turns an ApiProblem of the write into such a
-line, and `describe_first_edits` lists what changes. `ClusterProvisioner.apply_import` puts the import into effect.
+The text of the SipherdError has a line for each error. For a preview, roll the transaction back; `describe_first_edits`
+lists what changes. `ClusterProvisioner.apply_import` puts the import into effect.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import re
 import unicodedata
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from heapq import nsmallest
 from typing import Final
 
@@ -34,7 +33,7 @@ from workers.provisioning.edits import Edit
 from workers.provisioning.models import HOST_REGEX
 from workers.provisioning.problems import ApiProblem
 from workers.provisioning.spreadsheet import TableReader, TableRow
-from workers.provisioning.store import ApiWriteOperation, BodyT, ChangedRecords
+from workers.provisioning.store import ApiWriteOperation, BodyT, ChangedRecords, make_repeated_id_error
 from workers.settings.sections import Config
 from workers.storage import subscribers
 from workers.storage.aliases import UserAddress
@@ -51,6 +50,7 @@ from workers.system.progress import report_progress
 
 _MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
 _MAX_EDITS_SHOWN: Final = 20
+ROWS_PER_REQUEST: Final = 2_000  # a row takes kilobytes while it is written
 
 _HOST_PATTERN: Final = re.compile(HOST_REGEX)
 
@@ -104,6 +104,7 @@ class CsvImport(ABC):
     """
 
     record_kind: str  # in the plural
+    table_name: str
 
     def __init__(self, sheet: TableReader, config: Config, tenant: str = "") -> None:
         self._csv_sheet = sheet
@@ -138,30 +139,48 @@ class CsvImport(ABC):
             warnings.append(f"{omitted:,} more domains are not served")
         return warnings
 
-    def build_request(self) -> WriteRequest:
-        """Return the write of all rows. It accepts domains and group members that may be added later."""
-        write = self._build_request()
-        write.checks_references = False
-        return write
+    def write(self, store: Callable[[WriteRequest], object], changes: ChangedRecords) -> dict[str, int]:
+        """Write all rows, and return how many were "added", "changed" and "unchanged".
+
+        `store` gets them in several requests, must write these in one transaction, and note their edits in `changes`.
+        Domains and group members may be added later. Raise ApiProblem with the line of a row that is rejected.
+        """
+        stored_ids: set[str] = set()
+        try:
+            for addresses in self._split_rows():
+                report_progress("writing row", len(stored_ids), len(self._line_number_by_address))
+                request = self._build_request(addresses)
+                request.checks_references = False
+                store(request)
+                for entry in request.records_to_put:
+                    if entry.id in stored_ids:  # in another notation
+                        raise make_repeated_id_error(entry)
+                    stored_ids.add(entry.id)
+        except ApiProblem as problem:
+            raise ApiProblem(problem.status, _describe_problem(problem)) from None
+        return _count_outcomes(stored_ids, changes.edits)
 
     def write_to_database(self, url: str, changes: ChangedRecords, is_dry_run: bool = False) -> dict[str, int]:
         """Write all records in one transaction, add those that have changed to `changes`, and count the outcomes.
 
         If a record is rejected, raise a SipherdError with its line number. A dry run rolls the transaction back.
         """
-        write = self.build_request()
         try:
             with open_database(url) as engine, report_database_errors(engine), engine.begin() as connection:
-                write_records(connection, self._config, write, changes)
+                counts = self.write(lambda each: write_records(connection, self._config, each, changes), changes)
                 if is_dry_run:
                     connection.rollback()
         except ApiProblem as problem:
-            raise SipherdError(describe_problem(problem)) from None
-        return count_outcomes(write, changes)
+            raise SipherdError(str(problem)) from None
+        return counts
 
     @abstractmethod
-    def _build_request(self) -> WriteRequest:
-        """Return the write of all parsed rows."""
+    def _split_rows(self) -> Iterable[Sequence[UserAddress]]:
+        """Return the addresses of the rows for each request. Rows that are valid only together must share one."""
+
+    @abstractmethod
+    def _build_request(self, addresses: Sequence[UserAddress]) -> WriteRequest:
+        """Return the write of some parsed rows."""
 
     def _build_entry(self, address: UserAddress, body: BodyT) -> ApiWriteOperation[BodyT]:
         """Return the write of one row, whose errors name its line."""
@@ -238,12 +257,13 @@ class CsvImport(ABC):
             self._line_numbers_by_warning.setdefault(text, []).append(record.line_number)
 
 
-def count_outcomes(write: WriteRequest, changes: ChangedRecords) -> dict[str, int]:
-    """Return how many rows of a written import were "added", "changed" and "unchanged"."""
-    changed = {edit.id for edit in changes.edits if not edit.action.startswith("add")}
-    added = {edit.id for edit in changes.edits} - changed  # an alias that moves is removed and added
-    ids = {entry.id for entry in write.records_to_put}
-    return {"added": len(ids & added), "changed": len(ids & changed), "unchanged": len(ids - added - changed)}
+def _count_outcomes(ids: set[str], edits: Iterable[Edit]) -> dict[str, int]:
+    is_added: dict[str, bool] = {}
+    for edit in edits:
+        if edit.id in ids:  # an alias that moves is removed and added
+            is_added[edit.id] = is_added.get(edit.id, True) and edit.action.startswith("add")
+    added_count = sum(is_added.values())
+    return {"added": added_count, "changed": len(is_added) - added_count, "unchanged": len(ids) - len(is_added)}
 
 
 def describe_first_edits(edits: Collection[Edit]) -> Iterator[str]:
@@ -255,7 +275,7 @@ def describe_first_edits(edits: Collection[Edit]) -> Iterator[str]:
         yield f"and {len(edits) - _MAX_EDITS_SHOWN:,} more"
 
 
-def describe_problem(problem: ApiProblem) -> str:
+def _describe_problem(problem: ApiProblem) -> str:
     """Return why the write of an import has rejected a row, with the row's line."""
     if not problem.errors:
         return str(problem)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -79,7 +80,8 @@ class Edit(NamedTuple):
 
     def without_values(self) -> Edit:
         """Return the edit with only the names of its fields."""
-        return Edit(self.action, self.id, self.kind, self.account, _remove_values(self.values))
+        names = _remove_values(self.values)
+        return self if names == self.values else Edit(self.action, self.id, self.kind, self.account, names)
 
 
 @lru_cache(64)  # most rows of an import change the same fields
@@ -88,8 +90,8 @@ def _remove_values(values: str) -> str:
 
 
 def build_edit(verb: str, kind: str, record_id: str, account: str, changes: FieldChanges) -> Edit:
-    """Return the edit with an action such as "add user"."""
-    return Edit(f"{verb} {kind}", record_id, kind, account, encode_values(changes))
+    """Return the edit with an action such as "add user". The edits of an import share their equal texts."""
+    return Edit(sys.intern(f"{verb} {kind}"), record_id, kind, account, sys.intern(encode_values(changes)))
 
 
 def compare_records(old: Mapping[str, Any] | None, new: Mapping[str, Any] | None) -> FieldChanges:

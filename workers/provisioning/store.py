@@ -11,7 +11,7 @@ from sqlalchemy import Connection
 
 from workers.provisioning.edits import UNKNOWN_AUTHOR, Author, Edit
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, RequestBody
-from workers.provisioning.problems import FieldPath
+from workers.provisioning.problems import ApiProblem, FieldPath, make_invalid_value_error
 from workers.runtime.gateway_reloads import (
     DR_RULES_TABLE,
 )
@@ -31,6 +31,11 @@ class ApiWriteOperation(NamedTuple, Generic[BodyT]):
     id: str
     body: BodyT
     location_in_batch: FieldPath = ()
+
+
+def make_repeated_id_error(entry: ApiWriteOperation[Any]) -> ApiProblem:
+    """Return the rejection of an entry that names the same record as an earlier one."""
+    return make_invalid_value_error((*entry.location_in_batch, "id"), f"{entry.id} occurs more than once")
 
 
 class RecordPage(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from proxy.errors import SipherdError
@@ -27,6 +28,7 @@ class TenantImport(CsvImport):
     """An import of tenants with their settings."""
 
     record_kind = "tenants"
+    table_name = TenantStore.table_name
 
     def __init__(self, file: TableFile, config: Config) -> None:
         self._cells = AccountCells(config, ("name", "number"), ("suspended",))
@@ -42,8 +44,11 @@ class TenantImport(CsvImport):
             raise SipherdError(f"line {self._line_number_by_address[key]} has the same tenant with other values")
         return key
 
-    def _build_request(self) -> WriteRequest:
-        entries = [self._build_entry(*each) for each in self._tenants.items()]
+    def _split_rows(self) -> Iterable[Sequence[UserAddress]]:
+        return [[*self._tenants]]  # they may swap their main numbers
+
+    def _build_request(self, addresses: Sequence[UserAddress]) -> WriteRequest:
+        entries = [self._build_entry(each, self._tenants[each]) for each in addresses]
         return WriteRequest(TenantStore, entries, check_settings=self._cells.check_settings)
 
 

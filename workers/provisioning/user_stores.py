@@ -4,6 +4,7 @@ searching and sorting are done in SQL instead of in memory.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import chain
@@ -42,6 +43,7 @@ from workers.provisioning.store import (
     ProvisioningRecordStore,
     RecordJson,
     RecordPage,
+    make_repeated_id_error,
 )
 from workers.provisioning.tenant_store import read_tenant
 from workers.settings.sections import Config
@@ -111,7 +113,7 @@ def _canonical_user(record_id: str, config: Config) -> str:
 
 def _split_user_id(record_id: str) -> tuple[str, str]:
     name, _, domain = record_id.rpartition("@")
-    return name, domain
+    return name, sys.intern(domain)  # an import keeps the pairs of all its rows
 
 
 def _format_user_id(name: str, domain: str) -> str:
@@ -173,10 +175,9 @@ class _NamedRecordStore(ProvisioningRecordStore[BodyT]):
         """Return the entries with each new number in E.164 format. Raise ApiProblem for a name that is rejected."""
         resolved: dict[str, ApiWriteOperation[BodyT]] = {}
         for entry in entries:
-            record_id = self._resolve_id(entry)
-            if record_id in resolved:
-                raise make_invalid_value_error((*entry.location_in_batch, "id"), f"{record_id} occurs more than once")
-            resolved[record_id] = entry._replace(id=record_id)
+            stored = entry._replace(id=self._resolve_id(entry))
+            if resolved.setdefault(stored.id, stored) is not stored:
+                raise make_repeated_id_error(stored)
         return [*resolved.values()]
 
     def find(self, record_id: str) -> RecordJson | None:

@@ -17,7 +17,7 @@ from workers.control.operations.context import NO_DATABASE_TEXT, OperationContex
 from workers.control.operations.parameters import CarrierName, Domain
 from workers.control.operations.results import Result
 from workers.provisioning.alias_csv import AliasImport
-from workers.provisioning.csv_import import CsvImport, count_outcomes, describe_first_edits, describe_problem
+from workers.provisioning.csv_import import CsvImport, describe_first_edits
 from workers.provisioning.decks import store as decks
 from workers.provisioning.decks.options import DeckOptions, parse_exchange_rate, parse_time_zone
 from workers.provisioning.problems import ApiProblem
@@ -117,19 +117,14 @@ def _import_accounts(
         raise ApiProblem(HTTPStatus.CONFLICT, NO_DATABASE_TEXT)
     with _rejecting_file():
         rows: CsvImport = kind(options.open(file), context.config, tenant=domain)
-    write = rows.build_request()
 
     def store(changes: ChangedRecords, connection: Connection) -> ImportReport:
-        try:
-            records.write_in_transaction(context, write, changes, connection)
-        except ApiProblem as problem:
-            raise ApiProblem(problem.status, describe_problem(problem)) from None
-        details = [*describe_first_edits(changes.edits)]
-        return ImportReport(counts=count_outcomes(write, changes), details=details, warnings=rows.warnings())
+        counts = rows.write(lambda each: records.write_in_transaction(context, each, changes, connection), changes)
+        return ImportReport(counts=counts, details=[*describe_first_edits(changes.edits)], warnings=rows.warnings())
 
     if options.dry_run:
-        return records.preview(context, write.store_class.table_name, store)
-    return records.commit(context, write.store_class.table_name, store, is_import=True)[0]
+        return records.preview(context, rows.table_name, store)
+    return records.commit(context, rows.table_name, store, is_import=True)[0]
 
 
 def import_rates(context: OperationContext, name: CarrierName, file: bytes, options: RateOptions) -> ImportReport:
