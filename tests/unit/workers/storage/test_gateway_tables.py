@@ -244,7 +244,7 @@ def test_tables_read_before_and_after_reload(context, before, after, read):
 
     context.config, new_sets, seen = with_tables(before).config, with_tables(after), []
     tables = GatewayTableLoader(context, [])
-    tables._load = lambda each: seen.append("".join(each.gateway_sets) + "m" * each.uses_rtpengine_table)
+    tables._load = lambda each, *_: seen.append("".join(each.gateway_sets) + "m" * each.uses_rtpengine_table)
     finish_load()
     while (commit := tables.prepare_reload(new_sets)) is None:
         finish_load()
@@ -258,7 +258,7 @@ def test_load_in_progress_is_visible_and_loads_are_serialized(context):
     table.set_loading_from_db(True)  # left set by a crashed process
     tables = GatewayTableLoader(context, [])
     assert not table.is_loading_from_db
-    tables._load = lambda _: (seen.append(table.is_loading_from_db), may_end.wait())
+    tables._load = lambda *_: (seen.append(table.is_loading_from_db), may_end.wait())
     tables.start_load_if_due(0.0)
     first = tables._thread
     (tables.on_reload_requested(StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [])), tables.start_load_if_due(0.0))
