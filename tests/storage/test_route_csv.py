@@ -15,6 +15,11 @@ from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
 from tests.support.servers.forked_starts import forked_starts
 from tests.support.servers.user_settings import ask
+from workers.provisioning import table_stores
+from workers.provisioning.problems import ApiProblem
+from workers.provisioning.store import ChangedRecords
+from workers.provisioning.table_stores import GatewayStore, RouteStore, SqlTableRepository
+from workers.settings.sections import Config
 
 GATEWAYS = "INSERT INTO dr_gateways (gwid, address) VALUES ('north', '127.0.0.8'), ('south', '127.0.0.9')"
 OLD_RULES = (
@@ -130,3 +135,30 @@ def test_both_nodes_route_by_the_old_deck_or_the_new_one(new_url, url, engine, t
             assert (command.result().returncode, command.result().stderr) == (0, "")
             assert [ask(node, "1") for node in nodes] == [name] * 2
         assert seen == {"none", "north", "south"}
+
+
+def test_page_and_removal_of_a_gateway_read_few_whole_rules(load, engine, monkeypatch):
+    load("prefix,gateways\n-,north\n" + "".join(f"{prefix},north\n" for prefix in range(100, 160)))
+    others = "('2;0', '10 5', 'north'), ('1.0', '(7)', 'north'), ('x', '8', 'north'), ('0', '?', 'north')"
+    read_rows, read_text_column = set(), table_stores.read_text_column
+
+    def note_row(row, column):
+        read_rows.add(row.get("ruleid"))
+        return read_text_column(row, column)
+
+    monkeypatch.setattr(table_stores, "read_text_column", note_row)
+    with engine.begin() as connection:
+        connection.execute(text(f"INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES {others}"))
+        arguments, routes, after = (connection, Config(), ChangedRecords()), [], ""
+        while after is not None:
+            read_rows.clear()
+            items, after = RouteStore(*arguments).list_records(after, 5)
+            routes += items
+            assert len(read_rows) < 10
+        assert routes == SqlTableRepository.list_records(RouteStore(*arguments), "", 1_000).items
+        assert len(routes) == 65
+        read_rows.clear()
+        assert GatewayStore(*arguments).delete("south", ())
+        with pytest.raises(ApiProblem, match="gateway north is used by route"):
+            GatewayStore(*arguments).delete("north", ())
+        assert len(read_rows) < 10

@@ -11,12 +11,13 @@ from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
+from heapq import nsmallest
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import Any, ClassVar, Final
 
-from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, table, text, update
+from sqlalchemy import Connection, bindparam, column, delete, insert, inspect, select, table, text, update
 
 from proxy.features.auth.address_groups import AddressRow, parse_address_row
 from proxy.gateways.routes import SORT_ALGORITHM_BY_WEIGHT, WeightedDestinationNames
@@ -44,7 +45,7 @@ from workers.storage.gateway_accounts import NO_ACCOUNT, GatewayAccount, has_acc
 from workers.storage.gateway_rows import read_text_column
 from workers.storage.prefix_search import build_prefix_query
 from workers.storage.query_handlers import ADDRESS_COLUMNS, DOMAIN_COLUMNS
-from workers.storage.row_writer import split_into_write_chunks
+from workers.storage.row_writer import dialect_family, split_into_write_chunks
 
 _MAX_ADDRESS_GROUP_ID: Final = 65_535
 _MAX_URI_CHARS: Final = 128  # the width of `dr_gateways_table.address`
@@ -120,8 +121,9 @@ class SqlTableRepository(ProvisioningRecordStore[BodyT]):
 
     def get(self, record_id: str) -> RecordJson | None:
         """Return the record with this id, or None if it does not exist."""
-        if not self.load_record(record_id):
-            return None
+        return self._render(record_id) if self.load_record(record_id) else None
+
+    def _render(self, record_id: str) -> RecordJson:
         rows = sorted(self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column])
         return {"id": record_id, **self.rows_to_record(rows)}
 
@@ -410,7 +412,7 @@ class GatewayStore(SqlTableRepository[Gateway]):
         for row in _read_rows_if_table_exists(self.connection, "dr_carriers"):
             for name, _ in _split_gwlist(row):
                 usage[name] = f"carrier {read_text_column(row, 'carrierid')}"
-        for row in _read_rows_if_table_exists(self.connection, "dr_rules"):
+        for row in _read_one_rule_per_gwlist(self.connection):
             for name, _ in _split_gwlist(row):
                 usage[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_ROUTE_PREFIX_IN_URL}"
         return usage
@@ -435,6 +437,26 @@ class RouteStore(SqlTableRepository[Route]):
         )
         self._add_rows(map(dict, result.mappings()))
         return record_id in self._rows_by_record_id
+
+    def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
+        """Return up to `limit` routes that follow the id `after`. Of the other rules, only the keys are read."""
+        keys = self.connection.exec_driver_sql("SELECT groupid, prefix FROM dr_rules").all()
+        list_groups = cache(_format_groups)
+        spellings = [
+            (record_id, spelling)
+            for groups, spelling in keys
+            if (prefix := _format_prefix(spelling))
+            for group in list_groups(groups)
+            if (record_id := group + prefix) > after
+        ]
+        ids = nsmallest(limit + 1, {record_id for record_id, _ in spellings})
+        wanted = {spelling for record_id, spelling in spellings if record_id <= ids[-1]}
+        prefix_column = self._table.c.prefix
+        conditions = [prefix_column.in_(each) for each in split_into_write_chunks([*wanted - {None}])]
+        for condition in conditions + ([prefix_column.is_(None)] if None in wanted else []):
+            self._add_rows(map(dict, self.connection.execute(select(self._table).where(condition)).mappings()))
+        items = [self._render(each) for each in ids[:limit] if each in self._rows_by_record_id]
+        return RecordPage(items, ids[limit - 1] if len(ids) > limit else None)
 
     def api_ids_of_database_row(self, row: Row) -> Iterable[str]:
         """Return the API ids of the routes that a `dr_rules` row belongs to: one
@@ -523,6 +545,20 @@ class RouteStore(SqlTableRepository[Route]):
         return {read_text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
 
 
+def _format_groups(value: Any) -> list[str]:
+    """Return the start of the id of each route with this value in `groupid`; [] if it is invalid."""
+    with suppress(ValueError):
+        return [f"{group}/" for group in _group_ids({"groupid": value})]
+    return []
+
+
+def _format_prefix(value: Any) -> str:
+    """Return the end of the ids of the routes with this value in `prefix`; "" if it is invalid."""
+    with suppress(ValueError):
+        return gateway_rows.parse_prefix_column({"prefix": value}, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
+    return ""
+
+
 def _rule_priority(row: Row) -> int:
     return int(read_text_column(row, "priority") or 0)
 
@@ -546,6 +582,16 @@ def _split_gwlist(row: Row) -> WeightedDestinationNames:
 
 def _carrier_names(connection: Connection) -> set[str]:
     return {f"#{read_text_column(row, 'carrierid')}" for row in _read_rows_if_table_exists(connection, "dr_carriers")}
+
+
+def _read_one_rule_per_gwlist(connection: Connection) -> Iterable[Row]:
+    if not inspect(connection).has_table("dr_rules"):
+        return ()
+    # MySQL's usual collations would group the names that differ in case.
+    gwlist = "BINARY gwlist" if dialect_family(connection.dialect) == "mysql" else "gwlist"
+    newest = f"SELECT max(ruleid) AS ruleid FROM dr_rules GROUP BY {gwlist}"
+    query = f"SELECT dr_rules.* FROM ({newest}) AS newest JOIN dr_rules USING (ruleid) ORDER BY ruleid"
+    return map(dict, connection.execute(text(query)).mappings().all())
 
 
 def _read_rows_if_table_exists(connection: Connection, name: str) -> Iterable[Row]:

@@ -425,6 +425,8 @@ def parse_prefix_column(row: Row, column: str) -> str:
     "331"), and an alphanumeric prefix is returned unchanged. Raise ValueError for anything else.
     """
     text = read_text_column(row, column)
+    if text.isascii() and text.isdecimal():
+        return text
     digits = _PHONE_NUMBER_SEPARATOR_PATTERN.sub("", text)
     if _DIGIT_PREFIX_PATTERN.fullmatch(digits) and ("(0)" not in text or digits == "0"):
         return digits
