@@ -74,11 +74,14 @@ class DialogCommandBase(CommandGroup):
         """
         entries: list[tuple[int, int, Dialog]] = []
         for dialog in self._iter_dialogs():
+            has_call_id = dialog_id == bytes_to_json_safe_str(dialog.call_id)
+            if not (has_call_id or dialog_id == bytes_to_json_safe_str(dialog.did) or dialog_id.isdecimal()):
+                continue  # decoding each record would take most of the time
             with suppress(CorruptRecord):
                 record = dialog.record()
                 if dialog_id in (record.did, str(record.db_id)):
                     return dialog
-                if dialog_id == bytes_to_json_safe_str(record.call_id):
+                if has_call_id:
                     entries.append((record.created_ms, record.dialog_id_serial_number, dialog))
         return min(entries)[2] if entries else None
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from urllib.parse import unquote_to_bytes
 
 from proxy.core.emergency import EmergencyMatcher
-from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.encoding.decoded import DialogRecord
+from proxy.dialog.view import DialogView
 from proxy.errors import BadMessage, CorruptRecord
 from proxy.registrar.domains import Domains
 from proxy.sip.uri import parse_uri
@@ -27,19 +27,19 @@ class UserCallTerminator(DialogCommandBase):
         domains = build_registrar_rules(self._process_context).domains
         for dialog in self._iter_dialogs():
             with suppress(CorruptRecord, BadMessage):
-                record = dialog.record()
-                if not users.isdisjoint(_users_of(record, domains)) and not _is_emergency_call(record, matcher):
+                if not users.isdisjoint(_users_of(dialog, domains)) and not _is_emergency_call(
+                    dialog.record(), matcher
+                ):
                     self._terminate_dialog(dialog, b"")
 
 
-def _users_of(record: DialogRecord, domains: Domains) -> tuple[bytes, ...]:
-    callee = record.answered_by_aor
-    with suppress(BadMessage):
-        called = parse_uri(record.to_uri)
-        # A carrier dials our IP address, which stands for the first domain.
-        callee = callee or called.user + b"@" + (domains.local_domain_for_host(called.host) or called.host)
-    account = str(build_cdr(record).get("account") or "").encode()
-    return account, record.forwarded_by, record.transferred_by, unquote_to_bytes(callee)
+def _users_of(call: DialogView, domains: Domains) -> tuple[bytes, ...]:
+    if not (callee := call.answered_by_aor):
+        with suppress(BadMessage):
+            called = parse_uri(call.to_uri)
+            # A carrier dials our IP address, which stands for the first domain.
+            callee = called.user + b"@" + (domains.local_domain_for_host(called.host) or called.host)
+    return call.account, call.forwarded_by, call.transferred_by, unquote_to_bytes(callee)
 
 
 def _is_emergency_call(record: DialogRecord, matcher: EmergencyMatcher) -> bool:
