@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import cProfile
 import csv
 import hashlib
 import io
 import re
+import tracemalloc
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,6 +22,7 @@ from proxy.errors import SipherdError
 from sipherd.cli.command_line import run_command
 from tests.storage.conftest import only_on
 from tests.support.rate_decks import build_workbook
+from workers.provisioning import user_csv
 from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.spreadsheet import TableReader, write_csv
 from workers.provisioning.table_files import TableFile
@@ -355,3 +358,48 @@ def test_rows_of_totals_are_no_users(db):
         "total",
         "totally",
     ]
+
+
+@on_sqlite
+def test_import_keeps_less_than_a_kilobyte_and_a_half_for_each_row(db, monkeypatch):
+    monkeypatch.setattr(user_csv, "ROWS_PER_REQUEST", 50)
+
+    def measure_peak(first: int, count: int) -> int:
+        content = HEADER + "".join(f"user{n},example.com,secret-{n}\n" for n in range(first, first + count))
+        tracemalloc.start()
+        try:
+            assert f"{count} added" in db.load(content)[0]
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    db.load(PLAIN)  # imports the modules
+    assert measure_peak(1_000, 1_300) - measure_peak(5_000, 300) < 1_000 * 1_500
+
+
+@on_sqlite
+def test_rows_of_different_requests_are_one_import(db, rows, monkeypatch):
+    monkeypatch.setattr(user_csv, "ROWS_PER_REQUEST", 1)
+    db.config.write_text(db.config.read_text() + '[service]\ncountry = "DE"\nnumbers = ["+4930555"]\n')
+    header = "username,password,addresses\n"
+    db.load(f"{header}a,x,192.0.2.1\nb,x,192.0.2.2\nc,x,\nd,x,192.0.2.4\n")
+    moved = f"{header}a,x,192.0.2.2\nb,x,192.0.2.1\nc,x,192.0.2.4\nd,x,\n"
+    assert "0 added, 4 changed, 0 unchanged" in db.load(moved)[0]
+    before = rows(USERS)
+    with pytest.raises(SipherdError, match=r"line 4: \+4930555101@example.com occurs more than once"):
+        db.load("username,password\n+4930555101,x\ne,x\n030555101,y\n")
+    assert rows(USERS) == before
+
+
+@on_sqlite
+def test_export_calls_no_function_of_its_own_for_a_plain_user(db):
+    def count_calls() -> int:
+        with cProfile.Profile() as profile:
+            db.export()
+        own = (each for each in profile.getstats() if "/workers/" in getattr(each.code, "co_filename", ""))
+        return sum(each.callcount for each in own if not each.code.co_name.startswith("<"))
+
+    db.load(PLAIN)
+    few = count_calls()
+    db.load(HEADER + "".join(f"user{n},example.com,secret\n" for n in range(200)))
+    assert count_calls() <= few

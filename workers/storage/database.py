@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from math import inf
+from operator import methodcaller
 from typing import Any, Final, TypeVar
 
 from sqlalchemy import Connection, Engine, ExceptionContext, Select, create_engine, event
@@ -50,6 +51,8 @@ MAX_CONNECTION_IDLE_S: Final = 30.0
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 _LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
+# One row with invalid UTF-8 must not fail a query. This runs for each cell, so it is no Python function.
+_DECODE_LENIENTLY: Final = methodcaller("decode", "utf-8", "replace")
 _SQLITE_CACHE_KIB: Final = 32_768  # holds the pages of a large transaction, which would otherwise be written repeatedly
 SQLITE_VM_STEPS_PER_TIMEOUT_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 _SQL_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
@@ -467,7 +470,7 @@ def _prepare_mysql_writer(connection: Any, _record: Any) -> None:
 
 def _prepare_sqlite(connection: Any, _record: Any) -> None:
     connection.isolation_level = None  # transactions are begun explicitly
-    connection.text_factory = _decode_leniently
+    connection.text_factory = _DECODE_LENIENTLY
     for pragma in ("journal_mode=WAL", "synchronous=FULL", "secure_delete=ON", f"busy_timeout={BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
     connection.execute(f"PRAGMA cache_size=-{_SQLITE_CACHE_KIB}")
@@ -475,7 +478,7 @@ def _prepare_sqlite(connection: Any, _record: Any) -> None:
 
 def _prepare_sqlite_reader(connection: Any, _record: Any) -> None:
     connection.isolation_level = None
-    connection.text_factory = _decode_leniently
+    connection.text_factory = _DECODE_LENIENTLY
     for pragma in ("query_only=1", f"busy_timeout={BUSY_TIMEOUT_MS}"):
         connection.execute(f"PRAGMA {pragma}")
 
@@ -488,11 +491,6 @@ def _clear_sqlite_deadline(connection: Connection) -> None:
 
 def _begin_deferred(connection: Connection) -> None:
     connection.exec_driver_sql("BEGIN")
-
-
-def _decode_leniently(text: bytes) -> str:
-    """Decode stored text, replacing invalid UTF-8 so that one bad row cannot fail a query."""
-    return text.decode("utf-8", "replace")
 
 
 def redact_url(url: URL) -> str:
