@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import time
+from contextlib import contextmanager
+from hashlib import blake2b
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import ANY, Mock
@@ -11,7 +13,7 @@ from unittest.mock import ANY, Mock
 import orjson
 import pytest
 from pydantic import BaseModel, Field, SecretStr
-from sqlalchemy import text
+from sqlalchemy import event, text
 from sqlalchemy.engine import make_url
 
 from proxy.errors import SipherdError
@@ -21,6 +23,7 @@ from tests.storage.conftest import only_on
 from workers.provisioning.alias_csv import AliasImport
 from workers.provisioning.change_log import list_changes
 from workers.provisioning.changes import WriteRequest, write_records
+from workers.provisioning.confirmation import CommittedChange
 from workers.provisioning.edits import PlainAuthor, describe_edits
 from workers.provisioning.erasure import describe_remains
 from workers.provisioning.problems import ApiProblem
@@ -36,6 +39,7 @@ from workers.storage import change_log_batches as batches
 from workers.storage.change_log_keeper import ChangeLogKeeper
 from workers.storage.database import make_engine
 from workers.storage.gateway_tables import _read_gateway_tables, _to_snapshot_tuple, configured_gateway_tables
+from workers.storage.provisioned_table import ReplicatedSqlTable
 
 ANN, BOB, NUMBER = "ann@a.example", "bob@b.example", "+12125550100"
 ANNA = PlainAuthor("anna", "192.0.2.7", "api")
@@ -326,3 +330,53 @@ def test_gateway_account_is_loaded_for_its_set_and_for_routes(records, engine):
     assert (west.password, west.calls, west.sources, west.aor) == ("hush ", 5, ("192.0.2.8/30",), "sip:a@192.0.2.1")
     assert sets["rules"].members == [west, ANY]
     assert records.summarize(account="west", kind="gateway")[1] == ("change gateway", "west", {"calls": (0, 5)})
+
+
+@contextmanager
+def counting_rows_by_query(engine):
+    """Yield a list that gets the number of rows that each query selects."""
+    counts = []
+
+    def on_execute(_connection, cursor, statement, parameters, *_):
+        if statement.startswith("SELECT"):
+            counts.append(len(cursor.connection.execute(statement, parameters).fetchall()))
+
+    event.listen(engine, "before_cursor_execute", on_execute)
+    yield counts
+    event.remove(engine, "before_cursor_execute", on_execute)
+
+
+@only_on("sqlite")
+def test_peer_confirms_many_numbers_with_two_queries(records, engine):
+    records.put(f"users/{ANN}", no_password=True)
+    numbers = [(f"line{number}", "a.example") for number in range(40)]
+    content = "alias,user\n" + "".join(f"{name},{ANN}\n" for name, _ in numbers)
+    records.write_import(AliasImport(TableFile(content.encode()), records.config))
+    change = CommittedChange(changed=[("ann", "a.example"), *numbers])
+    with engine.begin() as connection, counting_rows_by_query(connection) as counts:
+        change.compute_checksums(connection, records.config)
+    assert counts == [1, 40]
+
+
+def test_checksum_of_users_and_aliases_is_that_of_release_1_4(records, engine):
+    records.put(f"users/{ANN}", ha1="a" * 32)
+    records.put("aliases/101@a.example", user=ANN)
+    change = CommittedChange(
+        changed=[("ann", "a.example"), ("Ann", "a.example"), ("101", "a.example"), ("101", "b.example")]
+    )
+    flags = {"suspended": False, "pbx": False}
+    expected = ["ann", flags, "", "a" * 32, "", None, None, {"id": "101@a.example", "user": ANN}, None]
+    with engine.begin() as connection:
+        checksum = change.compute_checksums(connection, records.config).checksum
+    assert checksum == blake2b(orjson.dumps(expected), digest_size=16).hexdigest()
+
+
+@only_on("sqlite")
+def test_replication_reads_an_extension_only_in_the_named_tenants(engine):
+    with engine.begin() as connection:
+        rows = [(f"firm{number}.example",) for number in range(50)]
+        connection.exec_driver_sql("INSERT INTO subscriber (username, domain) VALUES ('101', ?)", rows)
+        table = ReplicatedSqlTable(connection, "subscriber")
+        with counting_rows_by_query(connection) as counts:
+            found = table.fetch_records(connection, [["101", "firm1.example"], ["101", "firm2.example"]])
+    assert (len(found), counts) == (2, [2])

@@ -12,8 +12,7 @@ from sqlalchemy import Connection
 
 from proxy.errors import ExitStatus, SipherdError
 from workers.provisioning.changes import WriteRequest, write_records
-from workers.provisioning.commands import CommandSender
-from workers.provisioning.confirmation import RECORDS_PER_MESSAGE, CommittedChange
+from workers.provisioning.confirmation import RECORDS_PER_MESSAGE, CommandSender, CommittedChange
 from workers.provisioning.edits import identify_shell_user
 from workers.provisioning.models import RequestBody
 from workers.provisioning.problems import ApiProblem, problem_from_validation_error

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from proxy.errors import SipherdError
-from workers.provisioning.confirmation import CommittedChange
+from workers.provisioning.confirmation import CommandSender, CommittedChange
 from workers.provisioning.csv_import import CsvImport, describe_first_edits
 from workers.provisioning.edits import identify_shell_user
 from workers.provisioning.route_csv import RouteImport
@@ -22,9 +22,6 @@ from workers.system.progress import report_progress
 
 _MAX_ROUTES_CONFIRMED: Final = 5
 DRY_RUN_TEXT: Final = "Nothing was changed, because this is a dry run."
-
-# Returns the JSON-RPC response, or None if the server is not running.
-CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
 
 
 def import_csv(

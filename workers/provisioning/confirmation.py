@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from hashlib import blake2b
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import orjson
 from pydantic import BaseModel
@@ -18,8 +18,7 @@ from workers.provisioning.store import ChangedRecords
 from workers.provisioning.tenant_store import TenantStore
 from workers.provisioning.user_stores import AliasStore
 from workers.settings.sections import Config
-from workers.storage import subscribers
-from workers.storage.aliases import column_text, has_table
+from workers.storage.aliases import column_text, find_rows, has_table
 from workers.storage.directory_rows import settings_text
 from workers.storage.gateway_accounts import PUBLIC_ACCOUNT_FIELDS, read_accounts
 from workers.storage.query_handlers import read_user_flags
@@ -31,6 +30,8 @@ _RECORDS_PER_PORTION: Final = 50  # a portion must fit into a message between no
 _CREDENTIAL_COLUMNS: Final = ("password", "ha1", "ha1_sha256")
 
 _Address = tuple[str, str]
+# Returns the JSON-RPC response, or None if the server is not running.
+CommandSender = Callable[[Config, str, dict[str, Any]], dict[str, Any] | None]
 
 
 class Checksums(NamedTuple):
@@ -116,8 +117,11 @@ class CommittedChange(BaseModel):
         records: list[object] = []
         profiles = []
         has_aliases = bool(self.changed or self.removed) and has_table(connection, schema.dbaliases_table)
-        for name, domain in (*self.changed, *self.removed):
-            if (row := subscribers.find_user(connection, name, domain)) is not None:
+        addresses = (*self.changed, *self.removed)
+        users = find_rows(connection, schema.subscriber_table, addresses)
+        aliases = AliasStore(connection, config, ChangedRecords()).get_many(addresses) if has_aliases else {}
+        for name, domain in addresses:
+            if (row := users.get((name, domain))) is not None:
                 records += [name, read_user_flags(row), *(str(row.get(each) or "") for each in _CREDENTIAL_COLUMNS)]
                 if settings := settings_text(row.get("settings")):  # else the checksum is that of older versions
                     records.append(settings)
@@ -125,7 +129,7 @@ class CommittedChange(BaseModel):
                     records.append(lists)
                 profiles += [column_text(row.get(each)) for each in ("display_name", "public_number")]
             if has_aliases:
-                records.append(AliasStore(connection, config, ChangedRecords()).get(f"{name}@{domain}"))
+                records.append(aliases.get((name, domain)))
         records += map(TenantStore(connection, config, ChangedRecords()).get, self.tenants)
         if self.table == schema.rate_decks_table.name:
             records += (revision and revision.id for revision in map(list_revisions(connection).get, self.record_ids))

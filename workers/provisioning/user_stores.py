@@ -53,6 +53,7 @@ from workers.storage.aliases import (
     address_in_row,
     aliases_of,
     column_text,
+    find_rows,
     is_same_address,
     owned_by,
     read_rows_by_name,
@@ -471,6 +472,11 @@ class AliasStore(_NamedRecordStore[Alias]):
         name, _ = _split_user_id(record_id)
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
+
+    def get_many(self, aliases: Iterable[UserAddress]) -> dict[UserAddress, RecordJson]:
+        """Return the API records of those aliases that exist."""
+        rows = find_rows(self.connection, schema.dbaliases_table, aliases, "alias_")
+        return {alias: self._render(row) for alias, row in rows.items()}
 
     def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
         """Return up to `limit` aliases that follow the id `after`, sorted by name and domain."""

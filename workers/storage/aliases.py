@@ -7,7 +7,19 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import Column, ColumnElement, Connection, RowMapping, Select, Table, and_, bindparam, inspect, select
+from sqlalchemy import (
+    Column,
+    ColumnElement,
+    Connection,
+    RowMapping,
+    Select,
+    Table,
+    and_,
+    bindparam,
+    inspect,
+    literal_column,
+    select,
+)
 
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
@@ -64,6 +76,30 @@ def _select_addresses(name_column: Column[Any], is_locking: bool) -> Select[Any]
     columns = (column for column in name_column.table.c if column.name.endswith(("id", "username", "domain")))
     query = select(*columns).where(name_column.in_(bindparam("names", expanding=True)))
     return query.with_for_update(read=True) if is_locking else query
+
+
+def find_rows(
+    connection: Connection, table: Table, addresses: Iterable[UserAddress], prefix: str = ""
+) -> dict[UserAddress, RowMapping]:
+    """Return the rows of these users or, with the column prefix "alias_", aliases. Names are case-sensitive."""
+    names_by_domain = defaultdict(set)
+    for name, domain in addresses:
+        names_by_domain[domain].add(name)
+    rows: dict[UserAddress, RowMapping] = {}
+    for domain, names in names_by_domain.items():
+        for chunk in split_into_write_chunks(sorted(names)):
+            result = connection.execute(_select_in_domain(table, prefix), {"names": chunk, **domain_patterns(domain)})
+            for row in result.mappings():
+                rows.setdefault((column_text(row[f"{prefix}username"]), domain), row)
+    return rows
+
+
+@cache
+def _select_in_domain(table: Table, prefix: str) -> Select[Any]:
+    name, domain = table.c[f"{prefix}username"], table.c[f"{prefix}domain"]
+    is_wanted = name.in_(bindparam("names", expanding=True)) & build_domain_condition(domain)
+    # With *, because other schema versions have other columns. The order is that of `find_user`.
+    return select(literal_column("*")).select_from(table).where(is_wanted).order_by(name, domain)
 
 
 def is_same_address(first: UserAddress, second: UserAddress, use_domain: bool) -> bool:

@@ -248,17 +248,18 @@ class ReplicatedSqlTable:
 
     def fetch_records(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[ProvisionedRow]]:
         """Read the database rows of the provisioned records with these keys, and return them grouped by record ID."""
-        record_ids = {record_id_for_key(self.name, key) for key in keys}
+        record_id_by_key = {tuple(map(str, key)): record_id_for_key(self.name, key) for key in keys}
         # PostgreSQL does not compare an integer with text.
         is_number = self._is_first_key_column_integer and all(key[0].removeprefix("-").isdecimal() for key in keys)
         values = sorted({int(key[0]) if is_number else key[0] for key in keys})
         query = self._named_rows_query
-        if self.key_columns[1:] in _DOMAIN_KEY_COLUMNS and len(keys) == 1 and keys[0][1] != str(None):
-            query = query.where(self._table.c[self.key_columns[1]] == keys[0][1])  # every tenant may have the name
+        if self.key_columns[1:] in _DOMAIN_KEY_COLUMNS and str(None) not in (domains := {key[1] for key in keys}):
+            query = query.where(self._table.c[self.key_columns[1]].in_(sorted(domains)))  # every tenant may have a name
+        positions = [len(self.primary_key) + index for index in self._key_column_indexes]
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
-        for row in map(self.parse_row, connection.execute(query, {"names": values})):
-            if (record_id := record_id_for_key(self.name, self.record_key_of_row(row.values))) in record_ids:
-                rows_by_record_id[record_id].append(row)
+        for row in connection.execute(query, {"names": values}).all():
+            if record_id := record_id_by_key.get(tuple([str(_decode_if_bytes(row[each])) for each in positions])):
+                rows_by_record_id[record_id].append(self.parse_row(row))
         return rows_by_record_id
 
     def checksum_of_rows(self, rows: Sequence[ProvisionedRow]) -> int:

@@ -10,7 +10,8 @@ from sqlalchemy import Connection
 
 from proxy.errors import SipherdError
 from workers.provisioning.account_commands import run_query, run_transaction
-from workers.provisioning.commands import DRY_RUN_TEXT, CommandSender, naming_file, warn, write_table
+from workers.provisioning.commands import DRY_RUN_TEXT, naming_file, warn, write_table
+from workers.provisioning.confirmation import CommandSender
 from workers.provisioning.decks import store
 from workers.provisioning.decks.options import DeckOptions
 from workers.provisioning.spreadsheet import write_csv
