@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from loadtests.nodes.servers import DOMAIN
+from loadtests.speed.cdr_queries import INCOMING, OUTGOING, build_index
 from proxy.cluster.gateway_states import RECORD_KIND_HOURLY_TOTALS, GatewayStateStore
 from proxy.dialog.encoding.decoded import DialogRecord, LegRecord, encode_dialog_record
 from proxy.dialog.encoding.record import read_dialog_id
@@ -25,7 +26,6 @@ from proxy.shm.history_codec import add_answered_call_to_history
 from proxy.tracing.message_store import KeptCallStore, TracedMessage
 from proxy.versions.hlc import HybridClock
 from workers.cdrs.catalog import DAY_MS, Segment
-from workers.cdrs.index_files import IndexFiles
 from workers.cdrs.members import compress_member
 from workers.cdrs.store import CopyStore
 from workers.provisioning.change_log import NS_PER_MS, build_entries
@@ -53,17 +53,6 @@ _CDRS_PER_MEMBER: Final = 25
 _CDRS_PER_SEGMENT: Final = 100_000
 VALID_S: Final = 4 * 3_600  # nothing expires or is checked earlier, so the server sends no message
 _MEDIA: Final = b'{"caller":{"packets":9000,"lost_percent":0.0,"jitter_ms":1,"mos":4.3},"callee":{"mos":4.3}}'
-_CDR: Final = (
-    '{"did":"1.6b3e1a40.%x","node":1,"call_id":"%x%08x@198.51.100.7","caller_tag":"%x","callee_tag":"%x",'
-    '"caller":"sip:%s@%s","callee":"sip:%s@%s","account":"%s","forwarded_by":"","transferred_by":"","billed_to":"%s",'
-    '"joined":"","source":"198.51.100.7:5060","destination":"203.0.113.1:5060","start":%de-3,"answer":%de-3,'
-    '"end":%de-3,"setup_time":7.25,"duration":%de-3,"code":200,"reason":"Downstream BYE","hung_up":"caller",'
-    '"refused_by":"","phrase":"","profiles":[["caller","%s"]],"variables":{},"dialled":"%s","caller_id":"%s",'
-    '"media":{"caller":{"packets":%d,"lost":0,"jitter_ms":3,"mos":4.3},'
-    '"callee":{"packets":%d,"lost":1,"jitter_ms":5,"mos":4.3}},'
-)
-_OUTGOING_CDR: Final = _CDR + '"gateways":"north","cost":"0.0125","number":"%s"}\n'
-_INCOMING_CDR: Final = _CDR + '"gateways":"","number":"","called_user":"%s"}\n'
 
 
 class User(NamedTuple):
@@ -275,7 +264,7 @@ def fill_cdr_copies(config: Config, users: list[User], cdr_count: int, from_ms: 
         store.catalog.segments[path.name] = Segment(size=size, first_ms=ends_ms[first], last_ms=ends_ms[serials[-1]])
     store.catalog.own_source.complete_until_ms = now_ms
     store.save()
-    list(IndexFiles(directory).update(store.catalog.stored_bytes, float("inf")))
+    build_index(directory, store.catalog.stored_bytes)
 
 
 def format_cdrs(users: list[User], ends_ms: dict[int, int]) -> Iterator[str]:
@@ -286,7 +275,7 @@ def format_cdrs(users: list[User], ends_ms: dict[int, int]) -> Iterator[str]:
         is_outgoing, duration_ms = bits % 2, bits % 360_001
         caller, callee, payer = (user.number, other, user.aor) if is_outgoing else (other, user.number, "203.0.113.1")
         answer_ms, packets = end_ms - duration_ms, duration_ms // 20
-        yield (_OUTGOING_CDR if is_outgoing else _INCOMING_CDR) % (
+        yield (OUTGOING if is_outgoing else INCOMING) % (
             *(bits, bits, serial, bits >> 32, serial, caller, user.domain, callee, user.domain),
             *(user.aor if is_outgoing else "", payer, answer_ms - 7_250, answer_ms, end_ms, duration_ms, payer),
             *(callee, caller, packets, packets, callee if is_outgoing else user.aor),
