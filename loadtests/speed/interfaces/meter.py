@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from loadtests.machine import processes
 from loadtests.nodes.servers import Sipherd
 
-_IDLE_MEASUREMENT_S: Final = 2.0
+_IDLE_SAMPLE_COUNT: Final = 5
 _BUSY_CORE_SHARE: Final = 0.1  # of each server; one that uses more still has work
 _MAX_SETTLING_S: Final = 900.0
 # A child inherits its parent's peak memory, so a small process starts the program and reports for it.
@@ -65,8 +65,8 @@ class ServerMeter:
         self._idle_share = 0.0
 
     def calibrate(self) -> None:
-        """Measure the servers while they are idle."""
-        self._idle_share = self._sample_share(min(_IDLE_MEASUREMENT_S, 2 * self._quiet_s))
+        """Measure the idle load. It is the lowest one ever seen, because a higher one would hide the cases' cost."""
+        self._idle_share = min(self._sample_share() for _ in range(_IDLE_SAMPLE_COUNT))
 
     def measure(self, execute: Callable[[], Usage], is_write: bool) -> Usage:
         """Return the usage of a call of `execute`, which returns that of the client."""
@@ -76,7 +76,7 @@ class ServerMeter:
         cpu_s = client.cpu_s + max(after - before - self._idle_share * (ended_at - started_at), 0)
         if not is_write:
             return client._replace(cpu_s=cpu_s)
-        while self._sample_share(self._quiet_s) > _BUSY_CORE_SHARE * len(self._servers):
+        while self._sample_share() > _BUSY_CORE_SHARE * len(self._servers):
             assert time.monotonic() < ended_at + _MAX_SETTLING_S, "the servers stay busy"
         later_cpu_s = self._read_cpu_s() - after - self._idle_share * (time.monotonic() - ended_at)
         return client._replace(cpu_s=cpu_s, later_cpu_s=max(later_cpu_s, 0))
@@ -96,10 +96,12 @@ class ServerMeter:
 
         return self.measure(execute, is_write)
 
-    def _sample_share(self, seconds: float) -> float:
+    def _sample_share(self) -> float:
         before, started_at = self._read_cpu_s(), time.monotonic()
-        time.sleep(seconds)
-        return (self._read_cpu_s() - before) / (time.monotonic() - started_at)
+        time.sleep(self._quiet_s)
+        share = max(self._read_cpu_s() - before, 0) / (time.monotonic() - started_at)
+        self._idle_share = min(self._idle_share, share)
+        return share
 
     def _read_cpu_s(self) -> float:
         return sum(processes.total_tree_cpu_seconds(each.pid) for each in self._servers if each.process is not None)
