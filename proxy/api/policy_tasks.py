@@ -10,7 +10,7 @@ import orjson
 
 from proxy.api.background_task import PolicyBackgroundTask
 from proxy.core.context import WorkerContext
-from proxy.shm.policy_events import read_event_name
+from proxy.shm.policy_events import build_profile_marker, read_event_name
 
 TaskHandler = Callable[..., Coroutine[Any, Any, None]]
 
@@ -23,7 +23,7 @@ class EventSubscriber:
         self.run = run
         self.profile = profile
         # Every accepted event contains this, so most others need not be decoded.
-        self.profile_marker = b"[%b," % orjson.dumps(profile) if profile else b""
+        self.profile_marker = build_profile_marker(profile) if profile else b""
 
     def accepts(self, data: dict[str, Any]) -> bool:
         """Return True if the handler is to run for an event with these fields."""

@@ -30,7 +30,7 @@ from proxy.shm.change_reader import TableChangeLogReader
 from proxy.shm.changes import ENTRY_NOT_YET_WRITTEN, ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.outbox import EVENT_ID_BYTES, EventOutbox
-from proxy.shm.policy_events import CALL_EVENT_NAMES, encode_event_json, read_subscribed_event_names
+from proxy.shm.policy_events import CALL_EVENT_NAMES, build_profile_marker, encode_event_json, read_event_subscriptions
 from proxy.shm.table_ids import DIALOGS_TABLE_ID
 from workers.runtime.internal_messages import InternalMessage, WorkerMessageBatch
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
@@ -108,6 +108,7 @@ class WebhookOutboxWriter:
         self._rejected_request_events_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
         self._events_handled_by_policy: frozenset[str] = frozenset()
+        self._profile_markers: list[bytes] | None = None  # of the calls that the policy may want; None for all
         self._events_sent_to_policy: OrderedDict[bytes, None] = OrderedDict()  # the oldest first
         self._policy_events = WorkerMessageBatch(process_context, InternalMessage.POLICY_EVENT)
         # used only without an outbox, which otherwise stores this time
@@ -117,7 +118,7 @@ class WebhookOutboxWriter:
         """Open the webhook's outbox file if a webhook URL is configured; otherwise delete the file."""
         settings = self._process_context.config.webhook
         self._rejected_request_events_this_tick = 0
-        self._events_handled_by_policy = read_subscribed_event_names(self._process_context.tables.periodic_task_runs)
+        self._read_policy_subscriptions()
         if not settings.url:
             self._path.unlink(missing_ok=True)
         elif self.outbox is None and now >= self._next_outbox_open_attempt_at:
@@ -129,6 +130,14 @@ class WebhookOutboxWriter:
             except ShmError as error:  # the previous version's timekeeper may still be writing
                 self._file_open_failure_count += 1
                 self._process_context.log.warning("cannot queue webhook events", reason=error)
+
+    def _read_policy_subscriptions(self) -> None:
+        subscriptions = read_event_subscriptions(self._process_context.tables.periodic_task_runs)
+        self._events_handled_by_policy, self._profile_markers = subscriptions.names, None
+        if subscriptions.profile_bits:
+            dialog = self._process_context.config.dialog
+            profiles = filter(subscriptions.may_want_profile, dialog.profiles + dialog.profiles_no_value)
+            self._profile_markers = [*map(build_profile_marker, profiles)]
 
     @property
     def can_accept_events(self) -> bool:
@@ -195,7 +204,10 @@ class WebhookOutboxWriter:
         """
         wanted = set(filter(self.is_subscribed_to_event, CALL_EVENT_NAMES))
         reported_until_ms = self.call_answered_watermark_ms - MAX_ANSWER_DETECTION_DELAY_MS
+        markers = None if any(map(self._does_webhook_want_event, wanted)) else self._profile_markers
         for call, line in zip(calls, cdr_lines, strict=True):
+            if markers is not None and max(map(line.find, markers), default=-1) < 0:
+                continue
             answered_ms = call.answered_ms
             name = "call_ended" if answered_ms else "call_failed"
             if answered_ms and answered_ms > reported_until_ms and "call_started" in wanted:

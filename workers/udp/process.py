@@ -43,7 +43,7 @@ from proxy.shm.location_table import LocationTable
 from proxy.shm.maintenance import TableMaintenance
 from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, publish_health_value
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.policy_events import publish_subscribed_event_names
+from proxy.shm.policy_events import publish_event_subscriptions
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.worker_table import WorkerCommand
@@ -294,7 +294,8 @@ class UdpWorker:
         """Tell the other processes what the policy and the settings require, unless their reload is still undecided."""
         context, script = self.process_context, self.policy_script
         if context.has_committed_revision:
-            publish_subscribed_event_names(context.tables.periodic_task_runs, script.on_event)
+            profiles = {event: [each.profile for each in handlers] for event, handlers in script.on_event.items()}
+            publish_event_subscriptions(context.tables.periodic_task_runs, profiles)
             reads_subscribers = context.config.auth.enabled and script.find_password is None
             publish_health_value(context.tables.periodic_task_runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
             self.gateways.publish_disabled_flags()

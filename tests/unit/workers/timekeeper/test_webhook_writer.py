@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from proxy.limits.counters import WEBHOOK_EVENTS_DROPPED
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventKind, HistoryEvent
+from proxy.shm.policy_events import publish_event_subscriptions
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.shm.table_ids import DIALOGS_TABLE_ID, LOCATION_TABLE_ID
 from proxy.versions.hlc import HybridClock
@@ -24,6 +26,7 @@ from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log, LoggerSettings
 from workers.settings.sections import Config
+from workers.settings.service import SERVICE_PROFILES
 from workers.settings.storage import DialogSettings
 from workers.settings.webhook import WEBHOOK_EVENT_NAMES, WebhookSettings
 from workers.tables.runtime_dir import WEBHOOK_OUTBOX_FILE
@@ -293,6 +296,33 @@ def test_call_is_reported_even_if_change_notification_was_lost(calls, node, fell
         calls.tables.change_ring.mark_lock_stripe_dirty(DIALOGS_TABLE_ID, 0)
     node.timekeeper.report_answered_calls_to_webhook(1.0, NOW_MS + 1_000)
     assert node.queued_events() == [("call_started", 0)]
+
+
+@pytest.mark.parametrize(
+    ("handlers", "webhook_event_names", "calls_for_policy"),
+    [
+        ({"call_ended": ["emergency_caller"], "registered": [""]}, ("registered",), {"call-1"}),
+        ({"call_ended": ["caller"]}, ("registered",), {"call-2"}),
+        ({"call_ended": ["emergency_caller", "caller"]}, ("registered",), {"call-1", "call-2"}),
+        ({"call_ended": ["emergency_caller", ""]}, ("registered",), {"call-1", "call-2", "call-3"}),
+        ({"call_ended": ["emergency_caller"]}, ("call_ended",), {"call-1", "call-2", "call-3"}),
+    ],
+)
+def test_ended_call_wakes_no_worker_unless_it_may_be_wanted(calls, handlers, webhook_event_names, calls_for_policy):
+    calls.config = with_setting(calls.config, "webhook", "events", webhook_event_names)
+    calls.config = with_setting(calls.config, "dialog", "profiles", SERVICE_PROFILES)
+    publish_event_subscriptions(calls.tables.periodic_task_runs, handlers)
+    node = Node(calls)
+    node.history.tick(0.0, NOW_MS)
+    for number, profile in enumerate((b"emergency_caller", b"caller", b""), 1):
+        call = node.call(number=number)
+        assert not profile or call.join_profile(profile, ALICE, 0)
+        call.end(DialogEvent.ENDED_BY_SERVER, EndReason.MI_TERMINATION, 0)
+    node.timekeeper.tick(100.0, NOW_MS + 100_000)
+    inboxes = map(calls.tables.inbox, calls.tables.worker_table.active_slots())
+    messages = b"".join(row[3] for inbox in inboxes for row in inbox.pop_batch(10)).decode("latin-1")
+    assert set(re.findall('"call_id":"(.*?)"', messages)) == calls_for_policy
+    assert len(node.queued_events()) == (3 if "call_ended" in webhook_event_names else 0)
 
 
 def test_calls_that_start_or_end_together_are_all_reported(node):
