@@ -12,7 +12,8 @@ CYTHON_ONLY_SOURCES: Final = [
     Path("proxy/shm/arena.pyx"),
     Path("workers/streams/socket_calls.pyx"),
 ]
-_PICKLABLE_PREFIXES: Final = ("proxy/sip/", "proxy/registrar/lookup.")  # policies may copy objects of these modules
+# Policies may copy objects of these modules.
+_PICKLABLE_PREFIXES: Final = ("proxy/numbers/", "proxy/sip/", "proxy/registrar/lookup.")
 
 
 def package_files(ending: str) -> list[Path]:

@@ -49,7 +49,7 @@ _VALGRIND_COMMAND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
 )
-SIPHERD_PACKAGES = ("proxy", "workers")
+SIPHERD_PACKAGES = ("proxy", "sipherd", "workers")
 _CYTHON_SYMBOL_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
 _ProfiledFunction = tuple[str, str]  # module, name
 _CostByFunction = collections.Counter[_ProfiledFunction]

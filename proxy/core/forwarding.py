@@ -586,18 +586,19 @@ class ForwardingState:
         if len(name_addrs) != 4:
             return
         caller, new_caller, callee, new_callee = name_addrs
-        if self.is_sent_by_caller:
-            headers = ((FROM, message.from_addr, new_caller), (TO, message.to_addr, new_callee))
-        else:
-            headers = ((FROM, message.from_addr, callee), (TO, message.to_addr, caller))
-        for header, address, new_value in headers:
-            if new_value:
-                self.rewrite_from_to_or_call_id(header, new_value + (b";" + address.params if address.params else b""))
+        if new_from := new_caller if self.is_sent_by_caller else callee:
+            self._replace_address(FROM, new_from)
+        if new_to := new_callee if self.is_sent_by_caller else caller:
+            self._replace_address(TO, new_to)
+
+    def _replace_address(self, header: int, address: bytes) -> None:
+        """Replace all but the parameters of the received From or To."""
+        params = parse_name_addr(self.message.value(self.message.first_header_index(header))).params
+        self.rewrite_from_to_or_call_id(header, address + b";" + params if params else address)
 
     def anonymize_from(self) -> None:
         """Replace From with the anonymous URI, keeping the caller's tag."""
-        params = self.message.from_addr.params
-        self.rewrite_from_to_or_call_id(FROM, ANONYMOUS_FROM + (b";" + params if params else b""))
+        self._replace_address(FROM, ANONYMOUS_FROM)
 
     def _add_record_route_entry(
         self, header_buffer: BytesBuilder, route_prefix: bytes, r2_param: bytes, tokens: bytes, cookie: bytes

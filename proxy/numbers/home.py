@@ -1,10 +1,12 @@
+# cython: embedsignature=True, embedsignature.format=clinic
 """The place from which a number is dialled."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
-from proxy.numbers.plan import NO_COUNTRY, NumberingPlan, find_plans, load_plan
+from proxy.numbers.number import NO_COUNTRY
+from proxy.numbers.plan import NumberingPlan, find_plans, load_plan
 from proxy.numbers.short_codes import load_short_codes
 
 
@@ -83,6 +85,15 @@ class Home:
                 if dialled.startswith(prefix) and len(dialled) > len(prefix) + 1:
                     return withholds, dialled[len(prefix) :]
         return None, dialled
+
+    def remove_outside_line(self, digits: str) -> str:
+        """Return the emergency number that follows a digit for an outside line, as in 9911; otherwise `digits`.
+
+        Example:
+            number = sipherd.Home("US").remove_outside_line(request.uri.user)
+        """
+        numbers = self.emergency_numbers
+        return digits[1:] if digits[1:] in numbers and digits not in numbers else digits
 
     def _find_plan(self, number: str) -> NumberingPlan | None:
         own = self._plan

@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple
 NumberClass = Literal[
     "national", "mobile", "international", "toll_free", "shared_cost", "premium", "satellite", "personal", "unknown"
 ]
+NO_COUNTRY: Final = "001"  # the region of +800, +881 and the like
 EXPENSIVE_CLASSES: Final[frozenset[NumberClass]] = frozenset(("premium", "satellite", "personal", "unknown"))
 
 
@@ -41,6 +42,11 @@ class Number(NamedTuple):
     def is_essential(self) -> bool:
         """True for an emergency number or a free short code, such as 988. No suspension, barring or cap may stop it."""
         return self.is_free and self.digits[0] != "+"
+
+    @property
+    def is_non_geographic(self) -> bool:
+        """True for a number that belongs to no country, such as +800 or a satellite phone's."""
+        return self.region == NO_COUNTRY
 
     @property
     def is_expensive(self) -> bool:

@@ -1,3 +1,4 @@
+# cython: embedsignature=True, embedsignature.format=clinic
 """Reads a dialled number: international, national, local, or a short code."""
 
 from __future__ import annotations
@@ -34,22 +35,36 @@ def parse_number(dialled: str, home: Home | None = None, *, from_carrier: bool =
         if number and not number.is_expensive:
             request.change_uri(user=number.digits)
     """
-    text = dialled
-    if not text.removeprefix("+").isdigit():
-        text = _SEPARATORS.sub("", unquote(dialled.partition(";")[0])).removesuffix("#")
-    digits = text.removeprefix("+")
-    if not (digits.isdigit() and digits.isascii()) or len(digits) > _MAX_DIALLED_DIGITS:
+    return _parse(str.__str__(dialled), home, from_carrier)  # which accepts a subclass of str
+
+
+def _parse(text: str, home: Home | None, from_carrier: bool) -> Number | None:
+    has_plus = text.startswith("+")
+    digits = text[1:] if has_plus else text
+    if not _is_digits(digits):
+        text = _SEPARATORS.sub("", unquote(text.partition(";")[0])).removesuffix("#")
+        has_plus, digits = text.startswith("+"), text.removeprefix("+")
+        if not _is_digits(digits):
+            return None
+    if len(digits) > _MAX_DIALLED_DIGITS:
         return None
     plan = None if home is None else home._plan
     if home is None or plan is None:
-        return _parse_international(digits, None) if from_carrier or text[0] == "+" else None
+        return _parse_international(digits, None) if from_carrier or has_plus else None
     if len(digits) <= MAX_SHORT_CODE_DIGITS and digits in home.emergency_numbers:
         return load_short_codes(plan.region).parse(digits)
-    if text[0] == "+":
+    if has_plus:
         return _parse_international(digits, plan)
     if from_carrier and (number := _parse_with_own_country_code(digits, plan)):
         return number
     return _parse_valid_national(digits, plan) or _parse_unusual(digits, home, plan, from_carrier)
+
+
+def _is_digits(text: str) -> bool:
+    for character in text:
+        if not "0" <= character <= "9":
+            return False
+    return len(text) > 0
 
 
 def _parse_valid_national(digits: str, plan: NumberingPlan) -> Number | None:

@@ -6,14 +6,14 @@ One regular expression gives a number's type, where `phonenumbers.parse` and `nu
 from __future__ import annotations
 
 import re
-from functools import cache, cached_property
+from collections.abc import Callable, Iterable
+from functools import cache
 from typing import Any, Final
 
 from proxy.numbers.caller_id_prefixes import list_caller_id_prefixes
-from proxy.numbers.number import Number, NumberClass
+from proxy.numbers.number import NO_COUNTRY, Number, NumberClass
 from proxy.numbers.patterns import NO_MATCH, allow_beginnings, pattern_of
 
-NO_COUNTRY: Final = "001"  # the region of +800, +881 and the like
 UNKNOWN_TYPE: Final = "unknown"
 # The library's types, in the order in which it tries them, with the class that each adds.
 _CLASS_BY_TYPE: Final[dict[str, NumberClass | None]] = {
@@ -34,14 +34,17 @@ _MOBILE_TYPES: Final = ("mobile", "voicemail")  # the library's voicemail number
 _MIN_RANGE_DIGITS: Final = 2
 _UNIVERSAL_FREEPHONE: Final = 800
 
+_Matcher = Callable[..., re.Match[str] | None]
+
 
 class NumberingPlan:
     """The long numbers of one region. A national number is what follows the country code."""
 
-    def __init__(self, metadata: Any, formats: Any) -> None:
+    def __init__(self, metadata: Any, formats: Any, shares_country_code: bool) -> None:
         self._metadata = metadata
         self.region: str = metadata.id
         self.country_code = str(metadata.country_code)
+        self.shares_country_code = shares_country_code  # with other regions
         self.e164_prefix = "+" + self.country_code
         self.trunk_prefix: str = metadata.national_prefix or ""
         self.lengths: tuple[int, ...] = metadata.general_desc.possible_length
@@ -55,37 +58,24 @@ class NumberingPlan:
         self._formats = [each for each in formats if self.trunk_prefix]
         self.has_optional_prefix = not any(map(self._needs_prefix, self._formats))
         self._classes = {name: self._list_classes(name) for name in (*_CLASS_BY_TYPE, UNKNOWN_TYPE)}
-
-    @cached_property
-    def shares_country_code(self) -> bool:
-        """True if other regions have the same country code."""
-        return len(load_plans_of_code(self.country_code)) > 1
-
-    @cached_property
-    def _types(self) -> re.Pattern[str]:
-        return re.compile("|".join(f"(?P<{name}>{self._pattern(name)})" for name in _CLASS_BY_TYPE))
-
-    @cached_property
-    def _beginnings(self) -> re.Pattern[str]:
-        groups = (f"(?P<{name}>{allow_beginnings(self._pattern(name))})" for name in _ORDINARY_TYPES_FIRST)
-        return re.compile("|".join(groups))
-
-    @cached_property
-    def _prefix_rules(self) -> list[tuple[re.Pattern[str], bool]]:
-        return [
-            (re.compile(f"(?={(each.leading_digits_pattern or [''])[-1]}){each.pattern}"), self._needs_prefix(each))
-            for each in self._formats
-        ]
+        # These are slow to compile, and many plans never need them.
+        self._match_type: _Matcher | None = None
+        self._match_beginning: _Matcher | None = None
+        self._prefix_rules: list[tuple[re.Pattern[str], bool]] | None = None
 
     def find_type(self, national: str) -> str:
         """Return the library's name for the type of a valid national number; "" for any other."""
-        match = self._types.fullmatch(national)
+        if self._match_type is None:
+            self._match_type = self._compile_types(_CLASS_BY_TYPE, str)
+        match = self._match_type(national)
         return "" if match is None else match.lastgroup or ""
 
     def find_nearest_range(self, national: str) -> tuple[int, str]:
         """Return how many first digits an invalid number shares with a valid one, and the type of that."""
+        if self._match_beginning is None:
+            self._match_beginning = self._compile_types(_ORDINARY_TYPES_FIRST, allow_beginnings)
         for length in range(len(national), _MIN_RANGE_DIGITS - 1, -1):
-            if match := self._beginnings.fullmatch(national, 0, length):
+            if match := self._match_beginning(national, 0, length):
                 return length, match.lastgroup or UNKNOWN_TYPE
         return 0, UNKNOWN_TYPE
 
@@ -106,6 +96,8 @@ class NumberingPlan:
         """Return True for a number such as Australia's 1800, an Indian mobile, or any number in the US or Italy."""
         if self.has_optional_prefix:
             return True
+        if self._prefix_rules is None:
+            self._prefix_rules = [self._compile_prefix_rule(each) for each in self._formats]
         for pattern, needs_prefix in self._prefix_rules:
             if pattern.fullmatch(national):
                 return not needs_prefix
@@ -115,10 +107,17 @@ class NumberingPlan:
         """Return a number of this plan as it is seen from inside or outside its region."""
         is_free = is_valid and number_type == "toll_free" and (is_domestic or self.region == NO_COUNTRY)
         classes = self._classes[number_type][0 if is_domestic else 1]
-        return Number(self.e164_prefix + national, self.region, classes, is_free, False, is_valid)
+        fields = self.e164_prefix + national, self.region, classes, is_free, False, is_valid
+        return tuple.__new__(Number, fields)  # a named tuple's constructor is interpreted
 
-    def _pattern(self, number_type: str) -> str:
-        return pattern_of(getattr(self._metadata, number_type))
+    def _compile_types(self, number_types: Iterable[str], adapt: Callable[[str], str]) -> _Matcher:
+        """Return a function whose match has the first fitting type as `lastgroup`. `adapt` changes each pattern."""
+        groups = [f"(?P<{name}>{adapt(pattern_of(getattr(self._metadata, name)))})" for name in number_types]
+        return re.compile("|".join(groups)).fullmatch
+
+    def _compile_prefix_rule(self, number_format: Any) -> tuple[re.Pattern[str], bool]:
+        leading_digits = (number_format.leading_digits_pattern or [""])[-1]
+        return re.compile(f"(?={leading_digits}){number_format.pattern}"), self._needs_prefix(number_format)
 
     def _needs_prefix(self, number_format: Any) -> bool:
         is_written = self.trunk_prefix in (number_format.national_prefix_formatting_rule or "").replace("\\1", "")
@@ -148,9 +147,9 @@ def load_plan(country: str) -> NumberingPlan:
     if not is_known_country(country):
         raise ValueError(f'the country must be a code of ISO 3166, such as "GB", not "{country}"')
     # Countries that share a code have the formats of the first.
-    main_country = phonenumbers.region_code_for_country_code(phonenumbers.country_code_for_region(country))
-    main: Any = phonenumbers.PhoneMetadata.metadata_for_region(main_country)
-    return NumberingPlan(phonenumbers.PhoneMetadata.metadata_for_region(country), main.number_format)
+    regions = phonenumbers.region_codes_for_country_code(phonenumbers.country_code_for_region(country))
+    main: Any = phonenumbers.PhoneMetadata.metadata_for_region(regions[0])
+    return NumberingPlan(phonenumbers.PhoneMetadata.metadata_for_region(country), main.number_format, len(regions) > 1)
 
 
 @cache
@@ -160,7 +159,7 @@ def load_plans_of_code(country_code: str) -> tuple[NumberingPlan, ...]:
 
     regions = () if country_code[0] == "0" else phonenumbers.region_codes_for_country_code(int(country_code))
     if NO_COUNTRY in regions:
-        return (NumberingPlan(phonenumbers.PhoneMetadata.metadata_for_nongeo_region(int(country_code)), ()),)
+        return (NumberingPlan(phonenumbers.PhoneMetadata.metadata_for_nongeo_region(int(country_code)), (), False),)
     return tuple(map(load_plan, regions))
 
 

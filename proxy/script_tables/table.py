@@ -92,7 +92,8 @@ class ScriptTable:
 
     def get(self, key: StrOrBytes, default: TableValue | None = None) -> TableValue | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
-        value = decode_record_or_default(self.records.read(self._storage_key(key))).value(self._context.now_ms())
+        body = self.records.read(self._storage_key(key))
+        value = None if body is None else decode_record_or_default(body).value(self._context.now_ms())
         return default if value is None else value
 
     def get_with_expiry(self, key: StrOrBytes) -> tuple[TableValue, int] | None:
@@ -180,13 +181,14 @@ class ScriptTable:
         Return the new record, and whether the table has it.
         """
         writer, storage_key = self._context, self._storage_key(key)
+        clock = writer.clock
         if self._before_write_hook is not None:
             self._before_write_hook()
         for _ in range(MAX_COMMIT_ATTEMPTS):
             body = self.records.read(storage_key)
             cas_token = self.records.cas_token_of_last_read_record
             old_record = decode_record_or_default(body)
-            version = writer.clock.next_version(writer.now_ms(), old_record.newest_version)
+            version = clock.next_version(writer.now_ms(), old_record.newest_version)
             new_record = update(old_record, (version, writer.node_id))
             if new_record is old_record:
                 return old_record, True
@@ -292,7 +294,7 @@ def _commit_decoded_record(
         due_ms = record.latest_expiry_ms(check_at_ms)
     for _ in range(_MAX_EVICTIONS_PER_WRITE):
         try:
-            return records.commit(name, cas_token, body, due_ms, int(len(record.node_values) > 0))
+            return records.commit(name, cas_token, body, due_ms, 1 if record.node_values else 0)
         except TableFull:
             bucket = records.find_tombstone_bucket(name)
             if bucket >= 0:

@@ -306,8 +306,8 @@ def uri_with(uri: Uri, user: bytes | None, host: bytes | None, port: int | None)
     if not uri.is_sip:
         raise ValueError(f"only sip and sips URIs have parts to change, not {uri.raw!r}")
     raw = uri.raw
-    user_at = len(uri.scheme) + 1
-    host_at = find_byte(raw, 0, len(raw), ord("@")) + 1 or user_at
+    user_at = cython.declare(cython.int, len(uri.scheme) + 1)
+    host_at = cython.declare(cython.int, find_byte(raw, 0, len(raw), ord("@")) + 1 or user_at)
     draft = _uri_buffer
     draft.reset()
     draft.add_slice(raw, 0, host_at if user is None else user_at)

@@ -48,9 +48,11 @@ def read_number(
 ) -> sipherd.Number | None:
     """Return what `sipherd.parse_number` does, with the provider's and our corrections to the premium numbers."""
     number = sipherd.parse_number(dialled, home, from_carrier=from_carrier)
-    if number is not None and number.digits.startswith((_TELEVOTING, *provider.premium)):
+    if number is None:
+        return None
+    if number.digits.startswith(_TELEVOTING) or number.digits.startswith(provider.premium):
         return number._replace(classes=number.classes | {"premium"}, is_free=False)
-    if number is not None and number.digits.startswith(_UK_SERVICE_NUMBERS):
+    if number.digits.startswith(_UK_SERVICE_NUMBERS):
         return number._replace(classes=number.classes - {"premium"} | {"shared_cost"})
     return number
 

@@ -22,10 +22,8 @@ class EmergencyCalls(ServiceBase):
         home, is_urn = self.home.of(caller.number), request.uri.scheme == "urn"
         _, dialled = home.split_caller_id_prefix(unquote(request.uri.user.partition(";")[0]))
         number = (*home.emergency_numbers, "112")[0] if is_urn else "".join(filter(str.isdigit, dialled))
-        if number not in home.emergency_numbers and number[1:] in home.emergency_numbers:  # as in 9911
-            number = number[1:]
         prefix = self.settings.emergency_prefixes.get(caller.settings.location, "")
-        request.uri = f"sip:{prefix}{number}@{caller.domain}"
+        request.uri = f"sip:{prefix}{home.remove_outside_line(number)}@{caller.domain}"
         request.join_profile(EMERGENCY_PROFILE, caller.aor)  # so that its end is reported
         _start_callback_period(request, caller)
         if not (self.has_gateways(request, "emergency") and (await request.relay_to("emergency")).ok):

@@ -16,12 +16,12 @@ class OutgoingCalls(Spending):
 
     async def call_carrier(self, request: sipherd.Request, payer: sipherd.User, number: sipherd.Number) -> None:
         """Send a call to a carrier. `payer` is the caller, or the user who forwards or transfers the call."""
-        limit = payer.settings.call_limit
+        limit, is_essential = payer.settings.call_limit, number.is_essential
         if number.is_emergency or number.digits.startswith(self._emergency_routes):  # no forward may reach a centre
             request.reply(404, cause="invalid_number")
-        elif not number.is_essential and self.is_barred(payer, number):
+        elif not is_essential and self.is_barred(payer, number):
             request.reply(403, "Number barred", cause="barred_number")
-        elif not request.join_profile(PROFILE, payer.aor, limit=limit + 1 if number.is_essential else limit):
+        elif not request.join_profile(PROFILE, payer.aor, limit=limit + 1 if is_essential else limit):
             request.reply(486, "Too many calls")
         else:
             request.change_uri(user=number.digits)

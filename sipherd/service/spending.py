@@ -20,7 +20,6 @@ _CENTS_PER_MINUTE: Final[dict[sipherd.NumberClass, int]] = {
     "satellite": 800,
 }
 _MAX_CENTS_PER_MINUTE: Final = 100
-_NO_COUNTRY: Final = "001"  # the region of +800, which some carriers charge for
 
 
 class Spending(ServiceBase):
@@ -32,11 +31,11 @@ class Spending(ServiceBase):
 
     def find_price(self, number: sipherd.Number) -> int:
         """Return the cents per minute at a carrier without a rate deck: the highest of the number's classes."""
-        return max([self._cents_per_minute[name] for name in number.classes])
+        return max(map(self._cents_per_minute.__getitem__, number.classes))
 
     def find_budget(self, payer: sipherd.User, number: sipherd.Number) -> sipherd.Budget | None:
         """Return the caps of a call; None for a free number of the caller's country, which always passes."""
-        if number.is_free and number.region != _NO_COUNTRY:
+        if number.is_free and not number.is_non_geographic:  # some carriers charge for +800
             return None
         settings: UserSettings = payer.settings
         price, limit = 0 if number.is_free else self.find_price(number), settings.max_cents_per_minute

@@ -5,7 +5,7 @@ authentication rules and the matcher for emergency numbers.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from proxy.core.context import WorkerContext
 from proxy.core.emergency import EmergencyMatcher
@@ -63,9 +63,8 @@ def build_script_tables(
 
     `files` maps each table's name to the shared-memory store that holds its records.
     """
-    table_context = KeyValueTableContext(
-        config.node.id, worker.record_version_clock, lambda: worker.wall_ms, worker.counters
-    )
+    read_wall_ms = partial(getattr, worker, "wall_ms")  # unlike a lambda, this needs no interpreter
+    table_context = KeyValueTableContext(config.node.id, worker.record_version_clock, read_wall_ms, worker.counters)
     return {
         name: ScriptTable(name, files[name], table_settings.seconds, table_context, table_settings.cache)
         for name, table_settings in config.tables.items()

@@ -20,6 +20,9 @@ cdef class Account:
     cdef DirectoryEntry _entry
     cdef InternalUser _user
     cdef object _settings, _tenant, _profile
+    @cython.locals(directory=UserDirectory)
+    cdef object _read_profile(self)
+    @cython.locals(directory=UserDirectory)
     cdef object _get_tenant(self)
     cdef SettingsReader _require_reader(self)
     cdef DirectoryEntry _require_entry(self)

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote
 
+import cython
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
@@ -80,15 +81,7 @@ class Account:
     @property
     def profile(self) -> Profile:
         """The user's public number and display name."""
-        if self._profile is None:
-            name, directory = decode_text(self._user.name), self._worker.features.get(UserDirectory)
-            if directory is None:  # without an SQL database, there is only the name
-                return decode_profile("", name, NO_TENANT)
-            self._profile = directory.get_profile(name, decode_text(self._user.domain))
-            if self._profile is None:
-                self._fail_unless_emergency()
-                return decode_profile("", name, self._get_tenant())
-        return self._profile
+        return self._read_profile() if self._profile is None else self._profile
 
     @property
     def tenant(self) -> Tenant:
@@ -142,6 +135,16 @@ class Account:
         auth = self._worker.features.get(Authentication)
         return auth is not None and await auth.is_user_suspended(self._user)
 
+    def _read_profile(self) -> Profile:
+        name, directory = decode_text(self._user.name), self._worker.features.get(UserDirectory)
+        if directory is None:  # without an SQL database, there is only the name
+            return decode_profile("", name, NO_TENANT)
+        self._profile = directory.get_profile(name, decode_text(self._user.domain))
+        if self._profile is None:
+            self._fail_unless_emergency()
+            return decode_profile("", name, self._get_tenant())
+        return self._profile
+
     def _get_tenant(self) -> TenantRecord:
         if self._tenant is None:
             directory = self._worker.features.get(UserDirectory)
@@ -167,6 +170,9 @@ class Account:
         return self._entry
 
 
+@cython.locals(  # type: ignore[untyped-decorator]
+    runner=PolicyRunner, worker=WorkerContext, directory=UserDirectory, entry=DirectoryEntry, name=str
+)
 async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> User | None:
     """Return the user who has a name or number. Without a `domain`, a short name is that of the request's tenant."""
     worker, domains = runner.worker, runner.worker.registrar.rules.domains
@@ -180,7 +186,8 @@ async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> Us
         name = unquote(name)
     if worker.emergency_call_matcher.is_emergency_number(encode_text(name)):  # no extension may capture its calls
         return None
-    entry = await _require_directory(worker).find_owner(name, decode_text(tenant))
+    directory = _require_directory(worker)
+    entry = await directory.find_owner(name, decode_text(tenant))
     if entry is None:
         return None
     home = encode_text(entry.domain) or tenant or domains.default_domain or worker.server_identity.default_host
@@ -188,7 +195,8 @@ async def find_user(runner: PolicyRunner, number: str, domain: str | None) -> Us
     realm = home if auth is None else auth.rules.realm or home
     user = InternalUser(encode_text(entry.name), realm, home)
     account = Account(worker, entry, user)
-    await account.query_details()
+    if not directory.is_complete():
+        await account.query_details()
     return with_account(to_public_user(user), account)
 
 

@@ -21,6 +21,7 @@ cdef class Address:
 cdef class User:
     cdef InternalUser _user
     cdef object _account
+    cdef object _require_account(self)
 
 @cython.final
 cdef class Gateway:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+import cython
+
 from proxy.dialog.billing.account import read_caller_account
 from proxy.dialog.billing.rate import Rate
 from proxy.dialog.encoding.fields import read_optional_field_value
@@ -20,6 +22,9 @@ from proxy.dialog.encoding.optional_fields import (
     INVOICE_NUMBERS_FIELD,
 )
 from proxy.dialog.view import DialogView
+
+if not cython.compiled:
+    from proxy.sip.grammar import find_byte
 
 UNPRICED = 0  # such as a voicemail server after a failed forward
 PRICED_BY_DECK = 1
@@ -81,13 +86,17 @@ def find_answered_charge(record: bytes, may_guess: bool) -> Charge | None:
     stored = read_optional_field_value(record, CHARGES_FIELD)
     if not stored or not read_answered_ms(record) or read_optional_field_value(record, CALLED_USER_FIELD):
         return None
-    gateway = read_optional_field_value(record, GATEWAYS_TRIED_FIELD).rpartition(b" ")[2]
+    gateway = read_optional_field_value(record, GATEWAYS_TRIED_FIELD)
+    if b" " in gateway:
+        gateway = gateway.rpartition(b" ")[2]
     if not gateway:
         return None
-    number = read_optional_field_value(record, INVOICE_NUMBERS_FIELD).partition(b"\0")[0]
+    number = read_optional_field_value(record, INVOICE_NUMBERS_FIELD)
+    number_end = find_byte(number, 0, len(number), 0)
+    if number_end >= 0:
+        number = number[:number_end]
     found = guess = None
-    for line in stored.partition(b" ")[2].split(b"\n"):
-        charge = _decode_charge(line)
+    for charge in _decode_charges(stored):
         if charge is None:
             continue
         if charge.gateway == gateway and (not number or charge.number == number):
@@ -133,7 +142,11 @@ def _is_for_payer(charge: Charge, record: bytes) -> bool:
     return charge.account == (read_optional_field_value(record, FORWARDED_BY_FIELD) or read_caller_account(record))
 
 
-@lru_cache(1_024)  # the history, the CDR, the caps and the statistics each read the entry of an ended call
+@lru_cache(1_024)  # the history, the CDR, the caps and the statistics each read the entries of an ended call
+def _decode_charges(stored: bytes) -> list[Charge | None]:
+    return [_decode_charge(line) for line in stored.partition(b" ")[2].split(b"\n")]
+
+
 def _decode_charge(line: bytes) -> Charge | None:
     try:
         gateway, number, source, cap, tenant_cap, offset, destination, account, rate = line.split(b" ", 8)

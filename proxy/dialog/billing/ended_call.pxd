@@ -3,6 +3,7 @@ cimport cython
 from proxy.dialog.billing.account cimport extract_user_at_host
 from proxy.dialog.billing.call_accounts cimport is_caller_withheld, list_callees, list_transferors
 from proxy.dialog.billing.charge cimport read_cost, read_duration_ms
+from proxy.dialog.billing.rate cimport format_amount
 from proxy.dialog.encoding.fields cimport read_optional_field_value
 from proxy.dialog.encoding.header cimport (
     has_flag, read_answered_ms, read_created_ms, read_end_code, read_end_reason, read_ended_ms, read_flags,

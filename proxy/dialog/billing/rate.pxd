@@ -1,5 +1,6 @@
 cimport cython
 
+cdef long long _UNLIMITED_S
 
 @cython.final
 cdef class Rate:
@@ -12,3 +13,6 @@ cdef class Rate:
     cpdef Py_ssize_t cost(self, long long duration_ms) except -1
     @cython.locals(further_s="long long")
     cpdef Py_ssize_t longest_duration_s(self, long long amount) except -1
+
+@cython.locals(micros=int, text=str)
+cpdef str format_amount(object amount)

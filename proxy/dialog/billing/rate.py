@@ -7,6 +7,7 @@ MICROS_PER_UNIT = 1_000_000
 MAX_PRICE = 10_000_000 * MICROS_PER_UNIT  # allows for weak currencies, and keeps a cost within 64 bits
 MAX_INCREMENT_S = 3_600
 UNLIMITED_S = 604_800  # a week, which is as long as a call is charged
+_UNLIMITED_S = UNLIMITED_S  # a C constant for compiled code
 
 
 class Rate:
@@ -40,7 +41,7 @@ class Rate:
 
     def round_up_s(self, duration_ms: int) -> int:
         """Return the seconds that are billed for an answered call: at least the first increment."""
-        further_ms = min(duration_ms, 1_000 * UNLIMITED_S) - 1_000 * self.first_increment_s
+        further_ms = min(duration_ms, 1_000 * _UNLIMITED_S) - 1_000 * self.first_increment_s
         if further_ms <= 0:
             return self.first_increment_s
         return self.first_increment_s + ((further_ms - 1) // (1_000 * self.increment_s) + 1) * self.increment_s
@@ -53,8 +54,8 @@ class Rate:
         """Return the longest call that an amount pays for, up to `UNLIMITED_S`; 0 if it pays for none."""
         if amount < self.cost(0):
             return 0
-        if amount >= self.cost(1_000 * UNLIMITED_S):
-            return UNLIMITED_S
+        if amount >= self.cost(1_000 * _UNLIMITED_S):
+            return _UNLIMITED_S
         further_s = (amount - self.connection_fee) * 60 // self.per_minute - self.first_increment_s
         return self.first_increment_s + further_s - further_s % self.increment_s
 
@@ -62,4 +63,5 @@ class Rate:
 def format_amount(amount: int) -> str:
     """Return an amount in the currency unit, with two to six decimals, such as 0.0125."""
     units, micros = divmod(amount, MICROS_PER_UNIT)
-    return f"{units}.{f'{micros:06}'.rstrip('0'):0<2}"
+    text = f"{units}.{micros:06d}"
+    return text[:-4] + text[-4:].rstrip("0")

@@ -15,6 +15,7 @@ from proxy.core.context import WorkerContext
 from proxy.errors import RejectedWithoutDatabase
 from proxy.features.auth.directory_records import (
     ALIAS_RECORD,
+    NO_TENANT,
     PROFILE_RECORD,
     TENANT_NAME,
     TENANT_RECORD,
@@ -132,7 +133,9 @@ class UserDirectory:
 
     def get_profile(self, name: str, domain: str) -> Profile | None:
         """Return what `find_profile` would, or None if that needs a query."""
-        profiles, tenant = self._get(PROFILE_RECORD, name, domain), self.get_tenant(domain)
+        profiles = self._get(PROFILE_RECORD, name, domain)
+        is_e164 = name.startswith("+") and is_public_number(name)  # which no main number replaces
+        tenant = NO_TENANT if is_e164 else self.get_tenant(domain)
         return None if profiles is None or tenant is None else self._select_profile(name, domain, profiles, tenant)
 
     def get_user(self, name: str, domain: str) -> DirectoryEntry | None:

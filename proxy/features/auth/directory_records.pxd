@@ -1,10 +1,13 @@
 cimport cython
 from proxy.shm.table cimport SharedHashTable
 
-cdef int _MIN_DIGITS_WITHOUT_PLUS
+cdef int _MIN_DIGITS_WITHOUT_PLUS, _MAX_EXTENSION_DIGITS
 
-@cython.locals(has_plus=bint, character=Py_UCS4)
+@cython.locals(has_plus=bint, index=Py_ssize_t, character=Py_UCS4)
 cpdef bint is_public_number(str name) except -1
+cpdef object decode_tenant(str text)
+@cython.locals(is_long_extension=bint)
+cpdef object decode_profile(str text, str name, object tenant)
 
 @cython.final
 cdef class DirectoryRecords:

@@ -9,6 +9,7 @@ payload is a JSON object with a text for each domain.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import orjson
@@ -30,8 +31,9 @@ ValuesByDomain = dict[str, str]
 
 def is_public_number(name: str) -> bool:
     """Return True if a name is a number that only one tenant can have, unlike an extension or a word."""
-    has_plus = name.startswith("+")
-    for character in name[1:] if has_plus else name:
+    has_plus = len(name) > 0 and name[0] == "+"
+    for index in range(1 if has_plus else 0, len(name)):
+        character = name[index]
         if not "0" <= character <= "9":
             return False
     return len(name) > 1 if has_plus else len(name) >= _MIN_DIGITS_WITHOUT_PLUS
@@ -66,15 +68,23 @@ NO_TENANT: Final = TenantRecord()
 
 def decode_tenant(text: str | None) -> TenantRecord:
     """Return the tenant in a record's text, or for None the values of a domain that has no record."""
-    return NO_TENANT if text is None else TenantRecord(*orjson.loads(text)[:4])
+    return NO_TENANT if text is None else _decode_tenant_text(text)
+
+
+@lru_cache(1_024)  # a call reads the tenants of its users several times
+def _decode_tenant_text(text: str) -> TenantRecord:
+    return TenantRecord(*orjson.loads(text)[:4])
 
 
 def decode_profile(text: str, name: str, tenant: TenantRecord) -> Profile:
     """Return a user's profile. Without a number in the record, that is a public name, or else the main number."""
-    number, _, display_name = text.partition(" ")
-    is_long_extension = len(tenant.number) > 0 and name.isdigit() and len(name) <= _MAX_EXTENSION_DIGITS
-    is_presented = is_public_number(name) and not is_long_extension
-    return Profile(number or (name if is_presented else tenant.number), display_name)
+    number = display_name = ""
+    if text:
+        number, _, display_name = text.partition(" ")
+    if not number:
+        is_long_extension = len(name) <= _MAX_EXTENSION_DIGITS and len(tenant.number) > 0 and name.isdigit()
+        number = name if is_public_number(name) and not is_long_extension else tenant.number
+    return tuple.__new__(Profile, (number, display_name))  # a named tuple's constructor is interpreted
 
 
 class DirectoryState(NamedTuple):

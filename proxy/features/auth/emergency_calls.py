@@ -64,12 +64,12 @@ def _is_emergency_number(worker: WorkerContext, home: Home, number: bytes) -> bo
 
 def _skip_outside_line(worker: WorkerContext, user: User, home: Home, dialled: bytes) -> bytes:
     """Return the emergency number that a user has dialled after a digit out of habit, as in 9911; else `dialled`."""
-    number = dialled[1:]
-    is_candidate = len(number) == _EMERGENCY_DIGITS and dialled[0] in _HABITUAL_FIRST_DIGITS
-    if is_candidate and number.decode("latin-1") in home.emergency_numbers:
-        is_short_code = load_short_codes(home.country).parse(dialled.decode("latin-1")) is not None
-        return dialled if is_short_code or get_number_owner(worker, dialled, user.domain) else number
-    return dialled
+    if len(dialled) != _EMERGENCY_DIGITS + 1 or dialled[0] not in _HABITUAL_FIRST_DIGITS:
+        return dialled
+    text = dialled.decode("latin-1")
+    if home.remove_outside_line(text) == text or load_short_codes(home.country).parse(text) is not None:
+        return dialled
+    return dialled if get_number_owner(worker, dialled, user.domain) else dialled[1:]
 
 
 def _find_own_number(worker: WorkerContext, user: User) -> bytes:
@@ -79,13 +79,15 @@ def _find_own_number(worker: WorkerContext, user: User) -> bytes:
 
 def _find_home(worker: WorkerContext, user: User) -> Home:
     """Return where a user dials. The provider's `Home` is a feature of the worker."""
-    return (worker.features.get(Home) or Home()).of(_find_own_number(worker, user).decode("latin-1"))
+    home = worker.features.get(Home) or Home()
+    return home.of(_find_own_number(worker, user).decode("latin-1"))
 
 
 def _read_dialled(request: ServerRequest, user: User, home: Home) -> bytes:
     """Return the number in the Request-URI without a prefix such as `*67`; b"" for a service URN."""
-    if request.message.uri.scheme == b"urn":
+    uri = request.message.uri
+    if uri.scheme == b"urn":
         return b""
-    text = unescape_user(request.message.uri.user.partition(b";")[0]).removeprefix(b"+").removesuffix(b"#")
-    dialled = home.split_caller_id_prefix(text.decode("latin-1"))[1].encode("latin-1")
-    return _skip_outside_line(request.worker, user, home, dialled)
+    text = unescape_user(uri.user.partition(b";")[0]).removeprefix(b"+").removesuffix(b"#")
+    dialled = home.split_caller_id_prefix(text.decode("latin-1"))[1]
+    return _skip_outside_line(request.worker, user, home, dialled.encode("latin-1"))

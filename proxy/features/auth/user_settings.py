@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -23,6 +23,7 @@ SETTINGS_MODEL_LIST_GLOBAL_NAME: Final = "__sipherd_user_settings__"  # in the n
 # it is never stored, not even by a storage process of release 1.4.
 SECRET_MARK: Final = "secret:"
 _ALL_FIELDS: Final = "settings"  # in place of a field's name, for a problem that is not due to one field
+_MAX_SHARED_SETTINGS: Final = 1_024  # tenants whose users without settings of their own share one instance
 _INHERITED_MARK: Final = " (set for the tenant)"
 _PHONE_NUMBER_FORMAT: Final = "phone-number"  # in the `json_schema_extra` of a field with such numbers
 _NATIONAL_NUMBER: Final = re.compile(r"(?:[-. ()/]*[0-9]){7,}")
@@ -136,14 +137,21 @@ class SettingsSchema:
             if isinstance(extra := field.json_schema_extra, dict) and extra.get("format") == _PHONE_NUMBER_FORMAT
         }
         defaults = model.model_validate_json(b"{}")  # the defaults are the last resort, so they must be valid
-        is_shareable = _is_immutable(defaults) and not any(each.default_factory for each in model.model_fields.values())
-        self._shared_defaults = defaults if is_shareable else None
+        has_factories = any(each.default_factory for each in model.model_fields.values())
+        self._is_shareable = _is_immutable(defaults) and not has_factories
+        self._parse_inherited = lru_cache(_MAX_SHARED_SETTINGS)(self._parse_if_immutable)
         self._validate_json = model.__pydantic_validator__.validate_json
 
     def load_if_valid(self, stored: str, inherited: str = "") -> BaseModel | None:
         """Parse stored settings faster than `load`, or return None if that may find a problem."""
-        if not stored and not inherited and self._shared_defaults is not None:
-            return self._shared_defaults
+        shared = self._parse_inherited(inherited) if self._is_shareable and not stored else None
+        return self._parse(stored, inherited) if shared is None else shared
+
+    def _parse_if_immutable(self, inherited: str) -> BaseModel | None:
+        settings = self._parse("", inherited)
+        return settings if settings is not None and _is_immutable(settings) else None
+
+    def _parse(self, stored: str, inherited: str) -> BaseModel | None:
         try:
             if inherited:
                 stored = orjson.dumps(orjson.loads(inherited) | orjson.loads(stored)).decode() if stored else inherited

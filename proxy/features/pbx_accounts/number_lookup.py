@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import cython
+
 from proxy.core.history import note_callee
 from proxy.core.privacy import asks_for_identity_privacy, is_trusted_address
 from proxy.core.proxy_request import ProxyRequest, lookup_contacts
@@ -23,6 +25,7 @@ from proxy.sip.uri import Uri, parse_uri, unescape_user, uri_with
 _CALLED_PARTY_LINE: Final = b"P-Called-Party-ID: <sip:%b@%b>\r\n"  # RFC 7315 §4.2
 
 
+@cython.locals(request=ProxyRequest, number=Uri, uri=Uri, account=User)  # type: ignore[untyped-decorator]
 async def lookup_number(request: ProxyRequest, number: Uri, number_format: str) -> list[Target]:
     """Return the contacts of the user who has `number` as name or alias, and who expects any `number_format`."""
     features = request.worker.features

@@ -3,6 +3,9 @@ cimport cython
 from proxy.dialog.billing.reservation cimport Hold
 from proxy.script_tables.table cimport ScriptTable
 
+cdef int _MAX_RACES
+
+@cython.locals(byte="unsigned char")
 cpdef bytes encode_account(bytes account)
 
 @cython.final

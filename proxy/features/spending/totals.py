@@ -14,14 +14,15 @@ from proxy.script_tables.table import ScriptTable
 SPENDING_TABLE = "spent"
 PERIOD_S = 43_200
 _MAX_RACES = 4  # with other workers that reserve the last of a cap
-_SEPARATORS = b" \t\n"
 _UNQUOTED = bytes(range(0x21, 0x7F))
 
 
 def encode_account(account: bytes) -> bytes:
     """Return an account as it is stored. White space separates the stored fields."""
-    is_plain = len(account.translate(None, _SEPARATORS)) == len(account)
-    return account if is_plain else quote_from_bytes(account, _UNQUOTED).encode()
+    for byte in account:
+        if byte in b" \t\n":
+            return quote_from_bytes(account, _UNQUOTED).encode()
+    return account
 
 
 class Totals:

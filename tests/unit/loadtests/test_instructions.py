@@ -34,7 +34,7 @@ INSTRUCTION_LIMITS = {
     "call@2": 169_800,
     "between": 550_000,
     "provider-carrier": 445_300,
-    "service-carrier": 837_800,
+    "service-carrier": 744_100,
     "tcp-call": 233_000,
 }
 if IS_FULL_SIZE:  # these mostly run the same code as those above
@@ -45,7 +45,7 @@ if IS_FULL_SIZE:  # these mostly run the same code as those above
         "tracked": 216_500,
         "hidden": 447_000,
         "provider-phone": 408_700,
-        "service-phone": 644_000,
+        "service-phone": 580_000,
         "media": 980_700,
         "trunk": 356_900,
         "tcp-refresh": 37_500,

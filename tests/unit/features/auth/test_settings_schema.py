@@ -30,9 +30,12 @@ class WithPrivateAttribute(Frozen, frozen=True):
 
 
 @pytest.mark.parametrize("model", [Frozen, Mutable, WithList, WithFactory, WithPrivateAttribute])
-def test_only_immutable_defaults_are_shared(model):
+@pytest.mark.parametrize(("inherited", "channels"), [("", 2), ('{"channels":5}', 5)])
+def test_only_immutable_settings_are_shared(model, inherited, channels):
     schema = SettingsSchema(model)
-    assert (schema.load_if_valid("") is schema.load_if_valid("")) == (model is Frozen)
+    schema.load_if_valid("", '{"channels":9}')  # of another tenant
+    settings = schema.load_if_valid("", inherited)
+    assert (settings.channels, settings is schema.load_if_valid("", inherited)) == (channels, model is Frozen)
 
 
 @pytest.mark.parametrize(
