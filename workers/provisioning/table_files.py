@@ -13,10 +13,10 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, Final, Protocol
 
-import chardet
 from python_calamine import CalamineError, CalamineSheet, CalamineWorkbook, CellError, SheetVisibleEnum
 
 from proxy.errors import SipherdError
+from workers.system.text_encodings import detect_encoding
 
 MAX_FILE_BYTES: Final = 512 << 20
 MAX_ROWS_ABOVE_HEADER: Final = 100
@@ -25,8 +25,6 @@ _MAX_SHEET_CELLS: Final = 50_000_000  # with the empty ones, which take memory t
 _MAX_SNIFFED_CHARS: Final = 2_000
 _EXACT_DIGITS: Final = 15  # of a spreadsheet's numbers
 _DELIMITERS: Final = "\t;|,"  # a header that has several of them means the first
-# Other code pages cannot be told apart by a few names and passwords.
-_DETECTED_ENCODINGS: Final = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252")
 _WORKBOOK_MAGIC_BYTES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .ods; .xls
 _LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _DIMENSION_PATTERN: Final = re.compile(rb'dimension ref="[A-Z0-9]+:([A-Z]{1,3})([0-9]{1,9})"')
@@ -104,9 +102,7 @@ class _CsvSheet:
 
     def __init__(self, file: TableFile) -> None:
         data = file.data
-        encoding = file.encoding or str(
-            chardet.detect(data, include_encodings=_DETECTED_ENCODINGS, max_bytes=len(data) + 1)["encoding"]
-        )
+        encoding = file.encoding or str(detect_encoding(data))
         try:
             self._text = data.decode(encoding)
         except LookupError:

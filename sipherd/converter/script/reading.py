@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import re
 import subprocess
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import ConfigError
+from workers.system.text_encodings import detect_encoding
 
 MAX_SCRIPT_BYTES: Final = 16 * 1024 * 1024
 _M4_MACRO_PATTERN: Final = re.compile(r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE)
@@ -36,15 +38,9 @@ class SourceLine(NamedTuple):
 
 
 def decode_script_bytes(data: bytes) -> str:
-    """Decode UTF-8 or UTF-16 text, falling back to Latin-1, and normalize line endings to LF."""
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        text = data.decode("utf-16", "replace")
-    else:
-        try:
-            text = data.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            text = data.decode("latin-1")
-    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
+    """Return a script's text with LF as line ending, and without NULs. Data that is not text is read as UTF-8."""
+    text = data.decode(detect_encoding(data) or "utf-8", "replace")
+    return io.StringIO(text.replace("\0", ""), newline=None).read()
 
 
 def read_script_text(path: Path) -> str:

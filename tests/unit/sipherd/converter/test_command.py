@@ -124,7 +124,7 @@ def test_endless_m4_run_times_out(tmp_path, monkeypatch):
 def test_any_byte_is_read_and_only_line_ends_end_lines(tmp_path, head):
     (tmp_path / "x.cfg").write_bytes(head + b"\na\x81\x85\fb\nc")
     lines = reading.read_source_lines(tmp_path / "x.cfg", tmp_path)
-    assert [line[1:] for line in lines[-2:]] == [(2, "a\x81\x85\fb"), (3, "c")]
+    assert [line[1:] for line in lines[-2:]] == [(2, "a\ufffd…\fb"), (3, "c")]
     assert reading.decode_script_bytes("ab".encode("utf-16")[:-1]) == "a\ufffd"
     assert reading.decode_script_bytes("#!define".encode("utf-8-sig")) == "#!define"
 

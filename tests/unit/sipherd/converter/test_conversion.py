@@ -337,6 +337,8 @@ PLAIN = ROUTE.format('\tsend_reply(404, "Größe");')
         PLAIN.encode("utf-8-sig"),
         PLAIN.encode("latin-1"),
         PLAIN.encode("utf-16"),
+        PLAIN.encode("utf-16-le"),
+        PLAIN.encode("utf-32"),
         f"\ufeff{PLAIN}".encode("utf-16-be"),
         PLAIN.replace("\n", "\r\n").encode(),
         PLAIN.replace("\n", "\r\0").encode(),
