@@ -19,7 +19,7 @@ def fake_certificate_download(settings: StirSettings, worker: WorkerContext) -> 
     """
 
     def start_lookup(url: str) -> AsyncOperation:
-        from workers.settings.stir_trust import TrustStore  # needs the optional cryptography
+        from workers.settings.stir_trust import TrustStore  # needs the optional pyOpenSSL
 
         web = worker.features[HttpLookupClient]
         url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX).removeprefix(CERTIFICATE_REFRESH_MARKER)

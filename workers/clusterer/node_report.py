@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Annotated, Final
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field
 
 from workers.clusterer.fingerprints import POLICY
 from workers.runtime.readiness_problems import WHOLE_CLUSTER, NodeFault, ProblemKind, ReadinessProblem
@@ -33,6 +33,7 @@ class NodeReport(BaseModel):
     sip_addresses: list[str] = []  # that its UDP listeners advertise, its home first
     bound_addresses: list[str] = []  # of those listeners
     peer_homes: dict[int, str] = {}  # the SIP address that it has for each node
+    cipher_switch_time: Annotated[int, Field(ge=0, lt=1 << 62)] = 0  # 0 from release 1.4; see released_tokens.py
 
     def list_faults(self) -> list[NodeFault]:
         """Return the faults with their kinds."""

@@ -22,6 +22,7 @@ from proxy.cluster.messages import FrameKind
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT, describe_peer_status
 from proxy.errors import BadClusterFrame, UnsupportedPeerVersion
 from proxy.releases import OLDEST_SUPPORTED_VERSION, is_unsupported_version
+from proxy.shm.cipher_switch import ROLLBACK_PERIOD_S, postpone_switch, read_switch_time
 from proxy.shm.node_health import INVALID_FILES_KEY, read_health_indicator
 from workers.clusterer.fingerprints import compute_fingerprints
 from workers.clusterer.homes import HomeDirectory
@@ -73,13 +74,16 @@ class FailoverReadiness:
             lambda cluster: cluster.register_frame_handler(FrameKind.NODE_REPORT, self._on_report_frame)
         )
 
-    def _on_report_frame(self, link: PeerLink, frame: ClusterFrame, now: int, _wall: int) -> None:
+    def _on_report_frame(self, link: PeerLink, frame: ClusterFrame, now: int, wall_ms: int) -> None:
         try:
             report = NodeReport.model_validate_json(frame.body)
         except ValidationError:
             raise BadClusterFrame("invalid node report") from None
         if is_unsupported_version(report.version):
             raise UnsupportedPeerVersion(report.version)
+        lacks_aes_siv = not report.cipher_switch_time and report.version.startswith("1.4.")
+        switch_time = wall_ms // 1_000 + ROLLBACK_PERIOD_S if lacks_aes_siv else report.cipher_switch_time
+        postpone_switch(self._context.tables.location.arena, switch_time)
         self._peer_reports[link.peer_node_id] = report, now + _REPORT_TTL_MS
 
     def tick(self, now: int, link_faults: dict[int, str]) -> dict[str, Any]:
@@ -182,6 +186,7 @@ class FailoverReadiness:
             runs_vrrp=runs_vrrp,
             faults=[fault.text for fault in faults],
             fault_kinds=[fault.kind for fault in faults],
+            cipher_switch_time=read_switch_time(context.tables.location.arena),
         )
 
     def _find_takeover_faults(self, runs_vrrp: bool, is_standby: bool) -> Iterator[NodeFault]:

@@ -151,7 +151,7 @@ def find_stir_config_errors(settings: StirSettings) -> Iterator[tuple[tuple[str,
     paths = settings.paths_by_setting
     if not paths:
         return
-    if hint := install_hint_for_missing_packages("stir", OpenSSL="pyOpenSSL", cryptography="cryptography"):
+    if hint := install_hint_for_missing_packages("stir", OpenSSL="pyOpenSSL"):
         yield ("stir",), f"[stir] {hint}"
         return
     for name, problem in list(_file_problems(settings, paths)) or _trust_store_problems(settings):
@@ -163,7 +163,7 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
 
     `paths` holds the configured files by setting name.
     """
-    from workers.settings import stir_files  # cryptography is optional, and slow to import
+    from workers.settings import stir_files  # pyOpenSSL is optional, and slow to import
 
     try:
         contents = settings.file_contents_by_setting

@@ -33,7 +33,7 @@ def apply_stir_settings(
     if not settings.signing_keys and settings.authorities is None:
         worker.features[StirShaken] = None
         return
-    # cryptography is optional, and slow to import
+    # pyOpenSSL is optional, and slow to import
     from proxy.features.stir_shaken import es256
     from workers.settings.stir_files import load_signing_key
 

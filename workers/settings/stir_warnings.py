@@ -1,6 +1,6 @@
 """Warnings about `[stir]`: the trust list, the revocation lists, and the certificates of our own keys.
 
-`cryptography` is optional and slow to import, so the modules that need it are imported on demand.
+pyOpenSSL is optional and slow to import, so the modules that need it are imported on demand.
 """
 
 from __future__ import annotations

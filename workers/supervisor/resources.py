@@ -18,6 +18,7 @@ from typing import Final
 
 from proxy.limits import counters
 from proxy.shm.changes import MAX_RING_READERS
+from proxy.shm.cipher_switch import begin_transition
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 from proxy.sip.address import Address
 from workers.policy.policy_script import compile_script
@@ -140,6 +141,7 @@ class SupervisorResources:
         groups = _open_reuseport_socket_groups(config, log, systemd_fds)
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)
+        begin_transition(tables.location.arena, int(time.time()))
         tables.process_table.claim_row(
             0, os.getpid(), _SUPERVISOR_PROCESS_TITLE, int(time.time()), VERSION, INSTALLATION_DIRECTORY
         )

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import base64
 import os
+import time
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Final
 
 from proxy.errors import SipherdError
 from proxy.releases import is_unsupported_version
+from proxy.shm.cipher_switch import begin_transition
 from proxy.shm.process_table import ProcessTable
 from workers.policy.policy_script import compile_script
 from workers.runtime.child import ChildProcessSpec
@@ -128,6 +130,7 @@ def adopt_inherited_resources(
     reload_state, script = _adopt_config_revision(config, upgrade_state)
     tables = inherit_tables(upgrade_state.files, TableSetupContext(directory, config, log))
     _check_worker_versions(upgrade_state, tables.process_table)
+    begin_transition(tables.location.arena, int(time.time()), is_replacing_release=bool(upgrade_state.counters))
     return SupervisorResources(
         config=config,
         log_output=log_output,

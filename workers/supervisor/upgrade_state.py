@@ -150,7 +150,7 @@ class UpgradeState(UpgradeStateBase):
     rollback_reason: Annotated[str, Field(alias="failed")]
     is_reload_pending: Annotated[bool, Field(alias="reload_asked")]
     settings: dict[str, dict[str, Any]] = Field(repr=False)
-    counters: tuple[str, ...] = ()  # unused, but release 1.4 requires the field
+    counters: tuple[str, ...] = ()  # release 1.4 requires the field, and only that release fills it
     revision_number: Annotated[int, Field(alias="edition")]
     nice: int
     lock_fd: Annotated[int, Field(alias="lock")]

@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from proxy.errors import OtherLayout, ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
+from proxy.shm.cipher_switch import NO_TRANSITION, postpone_switch
 from proxy.shm.layout import compute_table_layout
 from proxy.shm.table_copy import export_table, import_table
 from proxy.shm.table_integrity import init_intact_since_timestamp, mark_loss_found_by_recovery
@@ -134,7 +135,9 @@ def create_table_file(context: TableSetupContext, table_class: type[TableType], 
     `capacity` records. The table gets a random hash seed.
     """
     seed, now = secrets.randbits(63), int(time.time())
-    return table_class.create(path, capacity, seed=seed, boot_id=context.boot_id, created_at=now)
+    table = table_class.create(path, capacity, seed=seed, boot_id=context.boot_id, created_at=now)
+    postpone_switch(table.arena, NO_TRANSITION)
+    return table
 
 
 def open_shared_file_or_quarantine(

@@ -23,6 +23,7 @@ from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
 from proxy.core.proxy_core import ProxyCore
+from proxy.core.signing.released_tokens import select_token_cipher
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.errors import ConfigError
 from proxy.features.auth.authentication import Authentication
@@ -197,8 +198,14 @@ class UdpWorker:
                 self._trim_memory,
                 self._maintain_task_links,
                 tracing.apply_active_traces,
+                self._select_token_cipher,
             ]
         )
+        self._select_token_cipher()
+
+    def _select_token_cipher(self) -> None:
+        worker = self.worker_context
+        select_token_cipher(worker.branch_and_route_signer, self.process_context.tables.location.arena, worker.wall)
 
     def _setup_gateways(self) -> None:
         """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions once a second."""

@@ -31,6 +31,7 @@ from proxy.features.policy_tools.auto_answer import remove_auto_answer_headers
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
+from proxy.features.topology_hiding.call_ids import create_hiding_state
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX, is_valid_call_id_prefix
 from proxy.features.topology_hiding.session_timers import reject_if_session_interval_too_small
 from proxy.limits.bounds import MAX_EXPIRES_SECONDS
@@ -432,4 +433,5 @@ def _change_name_addr(
 def _hide_topology(request: ProxyRequest, flags: bytes, call_id_prefix: bytes) -> None:
     if not request.in_dialog and request.method != "REGISTER":  # a REGISTER must keep its Contact
         request.record_route()
-        request.forwarding.topology_hiding_state = TopologyHidingState(flags, call_id_prefix)
+        signer = request.worker.branch_and_route_signer
+        request.forwarding.topology_hiding_state = create_hiding_state(signer, flags, call_id_prefix)

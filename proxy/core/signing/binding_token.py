@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-from proxy.core.signing.encryption import decrypt_token, encrypt_token
+from proxy.core.signing.encryption import decrypt_token, encrypt_identifier
 from proxy.core.signing.signer import BranchAndRouteSigner
 
 BINDING_TOKEN_PARAM: Final = b";edge="
@@ -26,10 +26,13 @@ class BindingToken(NamedTuple):
     device: bytes
 
 
-def add_binding_token(signer: BranchAndRouteSigner, uri: bytes, token: BindingToken) -> bytes:
+def add_binding_token(
+    signer: BranchAndRouteSigner, uri: bytes, token: BindingToken, has_released_cipher: bool
+) -> bytes:
     """Return a URI with the encrypted token as its last parameter."""
     uri, question_mark, headers = uri.partition(b"?")
-    return uri + BINDING_TOKEN_PARAM + encrypt_token(signer, _ENCRYPTION_CONTEXT, [*token]) + question_mark + headers
+    encrypted = encrypt_identifier(signer, _ENCRYPTION_CONTEXT, [*token], has_released_cipher)
+    return uri + BINDING_TOKEN_PARAM + encrypted + question_mark + headers
 
 
 def read_binding_token(signer: BranchAndRouteSigner, uri: bytes) -> BindingToken | None:

@@ -1,7 +1,7 @@
 """Authenticated encryption of tokens that travel in SIP messages; only the cluster can read them.
 
-A token is the URL-safe base64 of an 8-byte MAC followed by the ciphertext. The MAC of the plaintext
-also serves as the nonce from which the keystream is derived.
+A token is the URL-safe base64 of the output of AES-SIV (RFC 5297): a 16-byte tag, then the ciphertext. SIV needs
+no nonce, so every node produces the same token.
 """
 
 from __future__ import annotations
@@ -10,16 +10,17 @@ from binascii import a2b_base64
 from typing import Any
 
 import cython
+from cryptography.exceptions import InvalidTag
 
+from proxy.core.signing.released_tokens import decrypt_released, encrypt_released
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.sip.bytes_builder import BytesBuilder
 
 if not cython.compiled:
-    from proxy.shm.little_endian import immutable_copy, mutable_copy, zeroed_buffer
+    from proxy.shm.little_endian import immutable_copy, zeroed_buffer
     from proxy.sip.grammar import slice_equals
 
-_MAC_BYTES = 8
-_ZEROED_MAC_FIELD = bytes(_MAC_BYTES)
+_TAG_BYTES = 16
 # a ringing call's responses bring its tokens back, so the cache saves decrypting them
 _TOKEN_CACHE_SIZE = 4_096
 # RFC 4648 §5: characters that are allowed in a URI parameter
@@ -40,6 +41,9 @@ _COMPRESSION_DICTIONARY = (
 _IS_DICTIONARY_WORD_START_BY_BYTE = bytes(
     any(word[0] == byte for word, _ in _COMPRESSION_DICTIONARY) for byte in range(256)
 )
+_DICTIONARY_ENTRIES_BY_SECOND_BYTE = tuple(
+    tuple(entry for entry in _COMPRESSION_DICTIONARY if entry[0][1] == byte) for byte in range(256)
+)
 _UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
 _token_buffer = BytesBuilder()
 
@@ -53,14 +57,32 @@ def encrypt_token(
     context that the token is valid for, such as a Call-ID. With `compress` the texts are compressed
     first.
     """
+    return _encrypt(signer, context, plaintexts, compress, signer.issues_released_tokens)
+
+
+def encrypt_identifier(
+    signer: BranchAndRouteSigner, context: bytes, plaintexts: list[bytes], has_released_cipher: bool
+) -> bytes:
+    """Return a token like `encrypt_token`, for a Call-ID, tag or Contact that must never change.
+
+    `has_released_cipher` is True if its call or binding has begun with the cipher of release 1.4.
+    """
+    return _encrypt(signer, context, plaintexts, False, has_released_cipher)
+
+
+def _encrypt(
+    signer: BranchAndRouteSigner, context: bytes, plaintexts: list[bytes], compress: bool, has_released_cipher: bool
+) -> bytes:
     text = b"\0".join(plaintexts)
+    if not text:  # OpenSSL before 3.5 cannot encrypt it
+        return b""
     if compress:
         text = _compress_headers(text)
-    mac = signer.compute_token_mac(context, text)
-    buffer = mutable_copy(_ZEROED_MAC_FIELD + text)
-    _xor_word(buffer, 0, mac)
-    _apply_keystream(signer, mac, buffer)
-    token = _encode_base64(buffer)
+    if has_released_cipher:
+        encrypted = encrypt_released(signer, context, text)
+    else:
+        encrypted = signer.token_cipher.encrypt(text, _list_associated_data(context))
+    token = _encode_base64(encrypted)
     put_in_bounded_cache(signer.decrypted_token_cache, token, (context, plaintexts))
     return token
 
@@ -75,19 +97,30 @@ def decrypt_token(
     if cached is not None and cached[0] == context:
         return cached[1]
     try:
-        buffer = mutable_copy(a2b_base64(token.translate(_URLSAFE_TO_STANDARD_BASE64) + b"=="))
+        encrypted = a2b_base64(token.translate(_URLSAFE_TO_STANDARD_BASE64) + b"==")
     except ValueError:
         return []
-    if len(buffer) <= _MAC_BYTES:
-        return []
-    mac = int.from_bytes(buffer[:_MAC_BYTES], "big")
-    _apply_keystream(signer, mac, buffer)
-    plaintext = immutable_copy(buffer)[_MAC_BYTES:]
-    if signer.compute_token_mac(context, plaintext) != mac:
+    plaintext = _decrypt_aes_siv(signer, context, encrypted) or decrypt_released(signer, context, encrypted)
+    if not plaintext:
         return []
     texts = (_decompress_headers(plaintext) if is_compressed else plaintext).split(b"\0")
     put_in_bounded_cache(signer.decrypted_token_cache, token, (context, texts))
     return texts
+
+
+def _decrypt_aes_siv(signer: BranchAndRouteSigner, context: bytes, encrypted: bytes) -> bytes:
+    """Return the plaintext; empty if the tag is wrong."""
+    if len(encrypted) <= _TAG_BYTES:
+        return b""
+    try:
+        return signer.token_cipher.decrypt(encrypted, _list_associated_data(context))
+    except InvalidTag:
+        return b""
+
+
+def _list_associated_data(context: bytes) -> list[bytes]:
+    """Leave out an empty context, because versions of OpenSSL disagree on its tag (CVE-2023-2975)."""
+    return [context] if context else []
 
 
 def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int:
@@ -101,7 +134,7 @@ def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int
     return 0
 
 
-def _encode_base64(raw: bytearray) -> bytes:
+def _encode_base64(raw: bytes) -> bytes:
     """Encode `raw` as URL-safe base64 without padding. The standard library is not used, because it
     would need three passes over the data.
     """
@@ -119,21 +152,6 @@ def _encode_base64(raw: bytearray) -> bytes:
     return immutable_copy(text)[: (4 * size + 2) // 3]
 
 
-def _apply_keystream(signer: BranchAndRouteSigner, mac: int, token: bytearray) -> int:
-    """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
-    for offset in range(_MAC_BYTES, len(token), 8):
-        _xor_word(token, offset, signer.token_keystream(mac, offset // 8 - 1))
-    return 0
-
-
-def _xor_word(token: bytearray, offset: int, word: int) -> int:
-    """XOR up to eight bytes at `offset` with a big-endian 64-bit `word`."""
-    p = token
-    for i in range(min(8, len(token) - offset)):
-        p[offset + i] ^= word >> (56 - 8 * i) & 0xFF
-    return 0
-
-
 def _compress_headers(text: bytes) -> bytes:
     """Compress text by replacing common Via and Route substrings with single bytes."""
     if not text.isascii():
@@ -143,11 +161,12 @@ def _compress_headers(text: bytes) -> bytes:
     draft.reset()
     start = offset = 0
     end, first_byte_flags = len(text), _IS_DICTIONARY_WORD_START_BY_BYTE
-    while offset < end:
+    while offset + 1 < end:
         if first_byte_flags[p[offset]]:
-            for phrase, byte in _COMPRESSION_DICTIONARY:
+            entries = _DICTIONARY_ENTRIES_BY_SECOND_BYTE[p[offset + 1]]
+            for phrase, byte in entries:
                 phrase_end = offset + len(phrase)
-                if phrase_end <= end and p[offset + 1] == phrase[1] and slice_equals(p, offset, phrase_end, phrase):
+                if phrase_end <= end and slice_equals(p, offset, phrase_end, phrase):
                     draft.add_slice(text, start, offset)
                     draft.add(byte)
                     start = phrase_end

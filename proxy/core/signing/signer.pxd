@@ -36,7 +36,6 @@ cdef inline bint matches_hex16(
 
 cdef unsigned long long _LOW_32_BITS, _ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR
 cdef unsigned long long _FLOW_TOKEN_MAC_DOMAIN_SEPARATOR
-cdef unsigned long long _TOKEN_MAC_DOMAIN_SEPARATOR, _KEYSTREAM_DOMAIN_SEPARATOR
 cdef unsigned long long _TO_TAG_MAC_DOMAIN_SEPARATOR
 cdef unsigned long long _OWN_BRANCH_MAC_DOMAIN_SEPARATOR
 cdef Py_ssize_t OWN_VIA_BRANCH_LENGTH
@@ -57,6 +56,9 @@ cpdef bytes format_fixed_width_hex(unsigned long long value, int width)
 cdef class BranchAndRouteSigner:
     cdef readonly unsigned long long mac_key_first_half, mac_key_second_half, hash_key_first_half
     cdef readonly unsigned long long hash_key_second_half
+    cdef readonly object token_cipher
+    cdef public long long cipher_switch_time
+    cdef public bint issues_released_tokens
     cdef readonly dict encrypted_call_id_and_tag_cache, decrypted_token_cache
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long loop_hash(
@@ -89,12 +91,6 @@ cdef class BranchAndRouteSigner:
     @cython.locals(hasher=SipHash)
     cpdef unsigned long long flow_token_mac(
         self, bytes call_id, bytes host, unsigned long long port, bytes nat_address
-    ) except? 0
-    @cython.locals(hasher=SipHash)
-    cpdef unsigned long long compute_token_mac(self, bytes call_id, bytes plaintext) except? 0
-    @cython.locals(hasher=SipHash)
-    cpdef unsigned long long token_keystream(
-        self, unsigned long long mac, unsigned long long block_index
     ) except? 0
     @cython.locals(hasher=SipHash)
     cpdef bytes local_to_tag(self, Message request)

@@ -12,7 +12,10 @@ belongs to a request that we forwarded, and is sent only to that source host.
 
 from __future__ import annotations
 
+import hmac
+
 import cython
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from proxy.constants import OWN_VIA_BRANCH_LENGTH, VIA_BRANCH_MAGIC_COOKIE
 from proxy.core.signing.siphash import SipHash, siphash
@@ -35,11 +38,9 @@ if not cython.compiled:
 
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
 _LOW_32_BITS = 0xFFFFFFFF
-# Domain separation bits, placed above the length fields; a branch MAC has none of them.
+# Domain separation bits, placed above the length fields; a branch MAC has none of them. released_tokens.py has two.
 _ROUTE_COOKIE_MAC_DOMAIN_SEPARATOR = 1 << 62
 _FLOW_TOKEN_MAC_DOMAIN_SEPARATOR = 1 << 62 | 1 << 61
-_TOKEN_MAC_DOMAIN_SEPARATOR = 2 << 62 | 1 << 61
-_KEYSTREAM_DOMAIN_SEPARATOR = 3 << 62 | 1 << 61
 _TO_TAG_MAC_DOMAIN_SEPARATOR = 2 << 62
 _OWN_BRANCH_MAC_DOMAIN_SEPARATOR = 3 << 62
 _MAGIC_COOKIE = VIA_BRANCH_MAGIC_COOKIE
@@ -67,6 +68,10 @@ class BranchAndRouteSigner:
         # keys for hashes that only distinguish values and never authenticate on their own
         self.hash_key_first_half = siphash(0x627A6E6368, 3, 0, secret)
         self.hash_key_second_half = siphash(0x627A6E6368, 4, 0, secret)
+        self.token_cipher = AESSIV(hmac.digest(secret, b"sipherd: token key", "sha256"))
+        # set by `select_token_cipher` (released_tokens.py)
+        self.cipher_switch_time = 0
+        self.issues_released_tokens = False
         # Caches for a call's later messages: masked Call-IDs and tags, and decrypted tokens.
         self.encrypted_call_id_and_tag_cache: dict[bytes, bytes] = {}
         self.decrypted_token_cache: dict[bytes, tuple[bytes, list[bytes]]] = {}
@@ -180,29 +185,6 @@ class BranchAndRouteSigner:
         hasher.add_bytes(call_id)
         hasher.add_bytes(host)
         hasher.add_bytes(nat_address)
-        return hasher.finalize()
-
-    def compute_token_mac(self, call_id: bytes, plaintext: bytes) -> int:
-        """Return the MAC that authenticates the plaintext of an encrypted token for one Call-ID.
-
-        The keystream that encrypts the token is derived from this MAC.
-        """
-        hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(_TOKEN_MAC_DOMAIN_SEPARATOR | len(call_id) | len(plaintext) << 24)
-        hasher.add_bytes(call_id)
-        hasher.add_bytes(plaintext)
-        return hasher.finalize()
-
-    def token_keystream(self, mac: int, block_index: int) -> int:
-        """Return eight bytes of the keystream that encrypts a token, as an integer.
-
-        The keystream is derived from the token's MAC. `block_index` selects the block within it.
-        """
-        hasher = _shared_hasher
-        hasher.reset_with_key(self.mac_key_first_half, self.mac_key_second_half, False)
-        hasher.add_number(_KEYSTREAM_DOMAIN_SEPARATOR | block_index)
-        hasher.add_number(mac)
         return hasher.finalize()
 
     def local_to_tag(self, request: Message) -> bytes:

@@ -27,7 +27,10 @@ FLAG_HAS_DIALOG_RECORD = b"t"  # flag: the call has a dialog record
 FLAG_KEEP_CONTACT_USER = b"u"  # flag: Contacts keep their user part
 FLAG_PARAMS_IN_CONTACT_USER = b"n"  # flag: our parameters are encoded in the user part
 FLAG_B2BUA = b"b"  # flag: B2BUA mode, with our own tags and CSeq numbers
-_ALL_HIDING_FLAG_LETTERS = FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA
+FLAG_AES_SIV = b"a"  # flag: the Call-ID and tags are encrypted with AES-SIV, and not with the cipher of release 1.4
+_ALL_HIDING_FLAG_LETTERS = (
+    FLAG_HAS_DIALOG_RECORD + FLAG_KEEP_CONTACT_USER + FLAG_PARAMS_IN_CONTACT_USER + FLAG_B2BUA + FLAG_AES_SIV
+)
 # key suffix after a callee's tag: its CSeq offset, set by its first request
 _CSEQ_OFFSET_KEY_SUFFIX = b"\0"
 DIRECTION_TO_CALLER = b"1"

@@ -33,6 +33,7 @@ from proxy.dialog.feature_state.bridge import (
 )
 from proxy.dialog.feature_state.bridged import find_transferee
 from proxy.dialog.feature_state.topology_hiding import (
+    FLAG_AES_SIV,
     FLAG_B2BUA,
     FLAG_KEEP_CONTACT_USER,
     TopologyHidingState,
@@ -513,14 +514,14 @@ def _build_transfer_invite(
 
 def _inherited_topology_hiding(party: Party) -> TopologyHidingState | None:
     """Return the topology hiding state for the call to a transfer target, or None if the existing
-    call of `party` has no topology hiding. The Call-ID prefix and the B2BUA and keep-Contact-user
-    flags are copied from that call.
+    call of `party` has no topology hiding. The Call-ID prefix and the B2BUA, keep-Contact-user
+    and cipher flags are copied from that call.
     """
     hiding_state = read_hiding_state(party)
     if hiding_state is None:
         return None
     return TopologyHidingState(
-        bytes(flag for flag in hiding_state.flags if flag in FLAG_KEEP_CONTACT_USER + FLAG_B2BUA),
+        bytes(flag for flag in hiding_state.flags if flag in FLAG_KEEP_CONTACT_USER + FLAG_B2BUA + FLAG_AES_SIV),
         hiding_state.call_id_prefix,
     )
 

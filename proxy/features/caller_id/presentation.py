@@ -34,6 +34,7 @@ from proxy.features.caller_id.unverified import is_marked_as_unverified, mark_un
 from proxy.features.caller_id.voicemail import name_mailbox
 from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.features.topology_hiding.b2bua_tags import B2BUA_CALL_ID_PREFIX
+from proxy.features.topology_hiding.call_ids import create_hiding_state
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
 from proxy.features.topology_hiding.withheld import contains_any, list_revealing_headers, list_revealing_texts
 from proxy.gateways.gateway import GatewaySet
@@ -229,7 +230,8 @@ def _remove_revealing_headers(forwarding: ForwardingState, targets: list[Target]
 
 def _hide_topology(forwarding: ForwardingState, is_asserted: bool) -> None:
     """Hide Contact, Via, the SDP's names, and a Call-ID or tag with the number, unless a trusted sender has done so."""
-    message, hiding = forwarding.message, forwarding.topology_hiding_state or TopologyHidingState()
+    message, signer = forwarding.message, forwarding.worker.branch_and_route_signer
+    hiding = forwarding.topology_hiding_state or create_hiding_state(signer, b"", b"")
     texts, flags = _list_caller_texts(forwarding), hiding.flags.replace(FLAG_KEEP_CONTACT_USER, b"")
     prefix = hiding.call_id_prefix
     if contains_any(message.from_tag, texts):  # only B2BUA mode replaces tags

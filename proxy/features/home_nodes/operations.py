@@ -11,7 +11,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.feature_state.topology_hiding import TopologyHidingState
 from proxy.features.home_nodes.forwarding import RegistrarNodeRouter
-from proxy.features.topology_hiding.call_ids import external_call_id
+from proxy.features.topology_hiding.call_ids import create_hiding_state, external_call_id
 from proxy.features.topology_hiding.external_headers import MASKED_CALL_ID_PREFIX
 from proxy.sip.message import Message
 
@@ -54,10 +54,10 @@ def belongs_to_replica(worker: WorkerContext, message: Message) -> bool:
 
 def mask_call_id(request: ProxyRequest) -> None:
     """Give an INVITE another Call-ID for a node that shares the dialog table, so that each has its own record."""
-    state = request.forwarding.topology_hiding_state
-    if state is None or not state.call_id_prefix:
-        flags = b"" if state is None else state.flags
-        request.forwarding.topology_hiding_state = TopologyHidingState(flags, MASKED_CALL_ID_PREFIX)
+    signer = request.worker.branch_and_route_signer
+    state = request.forwarding.topology_hiding_state or create_hiding_state(signer, b"", b"")
+    if not state.call_id_prefix:
+        request.forwarding.topology_hiding_state = TopologyHidingState(state.flags, MASKED_CALL_ID_PREFIX)
 
 
 def relay_operation(request: ProxyRequest, home_address: bytes, name: bytes, *arguments: bytes) -> RelayFuture:
@@ -65,9 +65,8 @@ def relay_operation(request: ProxyRequest, home_address: bytes, name: bytes, *ar
     router, forwarding = request.worker.features[RegistrarNodeRouter], request.forwarding
     user = request.forwarded_by.aor if request.forwarded_by else forwarding.authenticated_caller
     request.record_route()
-    message, hiding_state = request.message, forwarding.topology_hiding_state
-    prefix = b"" if hiding_state is None else hiding_state.call_id_prefix
-    call_id = external_call_id(request.worker.branch_and_route_signer, prefix, message.call_id, message.from_tag)
+    message, hiding_state = request.message, forwarding.topology_hiding_state or TopologyHidingState()
+    call_id = external_call_id(request.worker.branch_and_route_signer, hiding_state, message.call_id, message.from_tag)
     identity = _SentIdentity(call_id, message.from_tag)
     target = router.target_for_operation(identity, forwarding.request_uri, home_address, name, [user, *arguments])
     return request.relay([target])

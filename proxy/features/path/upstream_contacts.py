@@ -23,7 +23,7 @@ from proxy.features.path.grants import read_grant
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.registrar.binding import Binding
 from proxy.registrar.devices import list_bindings
-from proxy.registrar.layout import PUSH_TOKEN_FIELD, SHARED_CONTACT_FIELD
+from proxy.registrar.layout import PUSH_TOKEN_FIELD, REGISTERED_SINCE_FIELD, SHARED_CONTACT_FIELD
 from proxy.registrar.lookup import Target, lookup
 from proxy.sip.header_ids import CONTACT, EXPIRES
 from proxy.sip.headers import ContactValue, parse_contacts
@@ -97,7 +97,20 @@ def _build_upstream_uri(
     if upstream.contact_mode or _is_app(worker, contact):
         own_user = b"" if upstream.contact_mode == "user" else parse_uri(uri).user
         uri = b"sip:%b@%b" % (own_user or parse_uri(register.to_uri).user, upstream.edge_address)
-    return add_binding_token(worker.branch_and_route_signer, uri, token)
+    return add_binding_token(worker.branch_and_route_signer, uri, token, _has_released_cipher(worker, token))
+
+
+def _has_released_cipher(worker: WorkerContext, token: BindingToken) -> bool:
+    """Return True if a Contact must keep the token of release 1.4, because the registrar would add a second one."""
+    signer = worker.branch_and_route_signer
+    if signer.issues_released_tokens or not signer.cipher_switch_time:
+        return signer.issues_released_tokens
+    return any(
+        int(binding.optional_fields.get(REGISTERED_SINCE_FIELD, b"0")) <= signer.cipher_switch_time
+        for binding in list_bindings(worker.registrar.location_table.read(token.aor))
+        if binding.is_live(worker.wall)
+        and token.device in (hash_binding(binding), binding.optional_fields.get(SHARED_CONTACT_FIELD))
+    )
 
 
 def _is_app(worker: WorkerContext, contact: ContactValue) -> bool:

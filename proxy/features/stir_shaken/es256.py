@@ -1,6 +1,6 @@
 """ES256 signatures (RFC 7518 §3.4): ECDSA on P-256 with SHA-256, encoded as R and S.
 
-This is the only module of the feature that needs the optional `cryptography` package.
+This is the only module of the feature that uses the `cryptography` package.
 """
 
 from __future__ import annotations

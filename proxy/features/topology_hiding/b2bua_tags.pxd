@@ -1,8 +1,8 @@
 cimport cython
 
 from proxy.dialog.feature_state.topology_hiding cimport TopologyHidingState, read_hiding_state
-from proxy.features.topology_hiding.call_ids cimport internal_call_id, external_call_id
-from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_token
+from proxy.features.topology_hiding.call_ids cimport internal_call_id, external_call_id, has_released_cipher
+from proxy.core.signing.encryption cimport decrypt_token, put_in_bounded_cache, encrypt_identifier
 from proxy.features.topology_hiding.external_headers cimport rewrite_message
 from proxy.core.signing.signer cimport BranchAndRouteSigner
 from proxy.sip.grammar cimport slice_bytes, contains_text
@@ -21,7 +21,7 @@ cdef class DecodedB2buaTag:
 cpdef DecodedB2buaTag decode_b2bua_tag(BranchAndRouteSigner signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
 cpdef bytes decrypt_tag(BranchAndRouteSigner signer, bytes tag)
-@cython.locals(did=bytes, cache_key=bytes, cached=bytes)
+@cython.locals(did=bytes, is_released=bint, cache_key=bytes, cached=bytes)
 cpdef bytes encrypt_tag(
     BranchAndRouteSigner signer, TopologyHidingState hiding_state, bytes party, bytes tag
 )

@@ -15,7 +15,7 @@ from operator import add
 
 import cython
 
-from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
+from proxy.core.signing.encryption import decrypt_token, encrypt_identifier, put_in_bounded_cache
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.dialog.feature_state.topology_hiding import (
     DIRECTION_TO_CALLEE,
@@ -25,7 +25,7 @@ from proxy.dialog.feature_state.topology_hiding import (
 )
 from proxy.dialog.view import Party
 from proxy.errors import BadMessage
-from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
+from proxy.features.topology_hiding.call_ids import external_call_id, has_released_cipher, internal_call_id
 from proxy.features.topology_hiding.external_headers import HeaderLineChanges, rewrite_message
 from proxy.limits.bounds import MAX_FROM_TO_TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
@@ -82,10 +82,11 @@ def encrypt_tag(signer: BranchAndRouteSigner, hiding_state: TopologyHidingState,
     if not hiding_state.is_b2bua or not tag:
         return tag
     did = hiding_state.dialog_id()
-    cache_key = party + b"\0" + did + b"\0" + tag
+    is_released = has_released_cipher(hiding_state)
+    cache_key = b"".join((party, b"\0", did, b"\0\0" if is_released else b"\0", tag))
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
-        cached = _B2BUA_TAG_PREFIX + encrypt_token(signer, _TAG_ENCRYPTION_CONTEXT, [party, did, tag])
+        cached = _B2BUA_TAG_PREFIX + encrypt_identifier(signer, _TAG_ENCRYPTION_CONTEXT, [party, did, tag], is_released)
         if len(cached) > MAX_FROM_TO_TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
         put_in_bounded_cache(signer.encrypted_call_id_and_tag_cache, cache_key, cached)
@@ -102,7 +103,7 @@ def header_changes_to_mask_dialog_ids(
     changes: HeaderLineChanges = {}
     if to_callee and hiding_state.call_id_prefix:
         caller = message.from_tag if message.is_request else message.to_tag
-        external_id = external_call_id(signer, hiding_state.call_id_prefix, message.call_id, caller)
+        external_id = external_call_id(signer, hiding_state, message.call_id, caller)
         changes[message.first_header_index(CALL_ID)] = external_id
     if hiding_state.is_b2bua:
         changes |= _header_changes_for_b2bua_mode(signer, hiding_state, to_callee, message)
@@ -248,7 +249,7 @@ def encrypt_dialog_ids_in_header(
             for match in DIALOG_TAG_PARAM_PATTERN.finditer(tags)
             if match[1].lower() not in _PARAM_NAMES_FOR_RECIPIENT_OWN_TAG
         )
-        call_id = external_call_id(signer, hiding_state.call_id_prefix, call_id, next(other_tags, b""))
+        call_id = external_call_id(signer, hiding_state, call_id, next(other_tags, b""))
     return call_id + semicolon + DIALOG_TAG_PARAM_PATTERN.sub(translate_tag, tags)
 
 

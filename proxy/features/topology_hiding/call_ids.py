@@ -15,14 +15,15 @@ from __future__ import annotations
 import cython
 
 from proxy.constants import FNV_PRIME
-from proxy.core.signing.encryption import decrypt_token, encrypt_token, put_in_bounded_cache
+from proxy.core.signing.encryption import decrypt_token, encrypt_identifier, put_in_bounded_cache
 from proxy.core.signing.signer import BranchAndRouteSigner
+from proxy.dialog.feature_state.topology_hiding import FLAG_AES_SIV, TopologyHidingState
 from proxy.limits.bounds import MAX_CALL_ID_BYTES
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import hash_call_id
 
 if not cython.compiled:
-    from proxy.sip.grammar import find_byte
+    from proxy.sip.grammar import contains_text, find_byte
 
 _WORKER_AFFINITY_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 _FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARD_COUNT)
@@ -30,19 +31,33 @@ _FIRST_NON_ASCII_CODE = 128  # upper bound of an ASCII character
 _CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
-def external_call_id(signer: BranchAndRouteSigner, prefix: bytes, call_id: bytes, caller_tag: bytes) -> bytes:
+def create_hiding_state(signer: BranchAndRouteSigner, flags: bytes, call_id_prefix: bytes) -> TopologyHidingState:
+    """Return the topology hiding state of a new call, which fixes the cipher of its Call-ID and tags."""
+    return TopologyHidingState(flags if signer.issues_released_tokens else FLAG_AES_SIV + flags, call_id_prefix)
+
+
+def has_released_cipher(hiding_state: TopologyHidingState) -> bool:
+    """Return True if a call's Call-ID and tags are encrypted as by release 1.4."""
+    return not contains_text(hiding_state.flags, FLAG_AES_SIV)
+
+
+def external_call_id(
+    signer: BranchAndRouteSigner, hiding_state: TopologyHidingState, call_id: bytes, caller_tag: bytes
+) -> bytes:
     """Return the masked Call-ID that the callee sees; `caller_tag` is the caller's tag.
 
     The original is returned if there is no prefix or the masked Call-ID would be too long.
     """
+    prefix = hiding_state.call_id_prefix
     if not prefix:
         return call_id
+    is_released = has_released_cipher(hiding_state)
     # the NULs keep this key distinct from tag keys
-    cache_key = b"".join((call_id, b"\0\0", caller_tag, b"\0", prefix))
+    cache_key = b"".join((call_id, b"\0\0", caller_tag, b"\0\0" if is_released else b"\0", prefix))
     cached = signer.encrypted_call_id_and_tag_cache.get(cache_key)
     if cached is None:
         texts = [call_id, b"%08x" % hash_call_id(caller_tag)]
-        cached = prefix + b"." + encrypt_token(signer, _CALL_ID_ENCRYPTION_CONTEXT, texts)
+        cached = prefix + b"." + encrypt_identifier(signer, _CALL_ID_ENCRYPTION_CONTEXT, texts, is_released)
         if len(cached) + 3 > MAX_CALL_ID_BYTES:
             return call_id
         cached += _worker_affinity_suffix(hash_call_id(cached), hash_call_id(call_id))

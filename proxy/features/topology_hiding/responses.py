@@ -201,7 +201,7 @@ def _store_hiding_state(
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
     if are_own_record_routes_stored(dialog, response.to_tag, hiding_state):
         return
-    external_id = external_call_id(signer, hiding_state.call_id_prefix, response.call_id, response.from_tag)
+    external_id = external_call_id(signer, hiding_state, response.call_id, response.from_tag)
     call_id = b"" if external_id == response.call_id else external_id
     dialog.update_or_retry(put_hiding_state, response.to_tag, hiding_state, call_id)
 

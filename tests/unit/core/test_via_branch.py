@@ -140,7 +140,7 @@ def signed_samples() -> dict[str, object]:
     signer, call = BranchAndRouteSigner(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7)
-    hiding = TopologyHidingState(b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
+    hiding = TopologyHidingState(b"atb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
     loop, target = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
@@ -154,7 +154,7 @@ def signed_samples() -> dict[str, object]:
         "flow": build_flow_token(signer, CALLEE_FLOW_TOKEN_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach),
         "name": build_flow_token(signer, CALLER_FLOW_TOKEN_PARAM, call, b"sip:bob@pc.example", reach),
         "texts": encrypt_token(signer, call, [b"SIP/2.0/UDP 10.0.0.1;branch=z9hG4bKa;rport=1", b""], True),
-        "call": external_call_id(signer, b"PBX", call, b"a"),
+        "call": external_call_id(signer, hiding, call, b"a"),
         "other side": encrypt_tag(signer, hiding, DIRECTION_TO_CALLER, b"a"),
     }
 

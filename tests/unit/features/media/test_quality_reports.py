@@ -12,7 +12,7 @@ from proxy.dialog.feature_state.topology_hiding import DIRECTION_TO_CALLER, Topo
 from proxy.features.media.anchoring import add_call_quality
 from proxy.features.media.quality import add_packet_counts_of_previous_relays, decode_quality_stats, merge_quality_stats
 from proxy.features.topology_hiding.b2bua_tags import encrypt_tag
-from proxy.features.topology_hiding.call_ids import external_call_id
+from proxy.features.topology_hiding.call_ids import create_hiding_state, external_call_id
 from tests.support.calls.world import World, address
 from workers.settings.storage import DialogSettings
 
@@ -143,9 +143,9 @@ def test_subscribe_to_reports_and_publish_of_other_events_get_489(call):
 
 
 def test_report_may_use_topology_hidden_call_id(call):
-    text = SPACED.replace(
-        "{call}", external_call_id(call.world.worker.branch_and_route_signer, b"th", b"alice-1", b"tag").decode()
-    )
+    signer = call.world.worker.branch_and_route_signer
+    masked = external_call_id(signer, create_hiding_state(signer, b"", b"th"), b"alice-1", b"tag")
+    text = SPACED.replace("{call}", masked.decode())
     assert call.report(call.bob, text) == 200
     assert call.media == {"caller": METRICS}
 

@@ -172,6 +172,25 @@ def registered(site, *arguments):
     return phone
 
 
+@pytest.mark.parametrize("options", ["", BY_DEVICE, BY_USER])
+def test_contact_keeps_its_token_of_release_1_4_while_it_is_registered(tmp_path, options):
+    site = Site(tmp_path, options)
+    signer = site.kit.world.worker.branch_and_route_signer
+    signer.issues_released_tokens, signer.cipher_switch_time = True, site.now + 10
+    phone = registered(site)
+    (released,) = site.live_contacts
+    site.kit.advance(20)
+    signer.issues_released_tokens = False
+    signer.decrypted_token_cache.clear()
+    phone.headers["User-Agent"] = "Desk 2"  # so that the registrar gets the refresh
+    assert not phone.refresh()
+    assert (site.live_contacts, site.ring(uses_path=True)) == ([released], [phone.source])
+    assert not phone.refresh(after_s=1_000)
+    (renewed,) = site.live_contacts
+    assert len(renewed) > len(released)
+    assert site.ring(uses_path=True) == [phone.source]
+
+
 # -- the edge's address as Contact -------------------------------------------------------------------------------------
 
 

@@ -16,7 +16,7 @@ from proxy.features.topology_hiding.b2bua_tags import (
     header_changes_to_set_tag,
     to_tag_from_replaces,
 )
-from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
+from proxy.features.topology_hiding.call_ids import create_hiding_state, external_call_id, internal_call_id
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
@@ -26,6 +26,7 @@ from tests.support.calls.bench import request
 
 SIGNER = BranchAndRouteSigner(b"a secret of some length")
 OTHER = BranchAndRouteSigner(b"another secret of such a length")
+with_prefix = partial(create_hiding_state, SIGNER, b"")
 
 
 def test_token_decrypts_only_with_same_secret_and_context():
@@ -66,42 +67,42 @@ def test_invalid_token_decrypts_to_nothing(text):
 def test_rewritten_call_id_maps_to_same_worker():
     for number in range(300):
         own = b"%d-1a2b3c@192.168.1.%d" % (number * 7919, number % 256)
-        rewritten = external_call_id(SIGNER, b"PBX", own, b"tag")
+        rewritten = external_call_id(SIGNER, with_prefix(b"PBX"), own, b"tag")
         assert rewritten.startswith(b"PBX.")
         assert b"192.168" not in rewritten
         assert hash_call_id(rewritten) % SHARD_COUNT == hash_call_id(own) % SHARD_COUNT
         assert internal_call_id(SIGNER, rewritten) == own
         assert internal_call_id(OTHER, rewritten) == rewritten
-        assert external_call_id(SIGNER, b"PBX", own, b"other") != rewritten
+        assert external_call_id(SIGNER, with_prefix(b"PBX"), own, b"other") != rewritten
 
 
 def test_call_id_too_long_to_rewrite_is_unchanged():
-    assert external_call_id(SIGNER, b"th", b"x" * 100, b"tag") != b"x" * 100
+    assert external_call_id(SIGNER, with_prefix(b"th"), b"x" * 100, b"tag") != b"x" * 100
     long = bytes(range(48, 58)) * 25
-    rewritten = external_call_id(SIGNER, b"th", long, b"tag")
+    rewritten = external_call_id(SIGNER, with_prefix(b"th"), long, b"tag")
     assert len(rewritten) <= 255
     assert internal_call_id(SIGNER, rewritten) == long
     assert internal_call_id(SIGNER, b"a.b.c@host") == b"a.b.c@host"
-    assert external_call_id(SIGNER, b"", long, b"tag") == long
+    assert external_call_id(SIGNER, with_prefix(b""), long, b"tag") == long
 
 
 def test_rewritten_call_id_never_exceeds_255_bytes():
     own = b"x" * 150
-    rewritten = [external_call_id(SIGNER, b"p." + b"x" * size, own, b"tag") for size in range(31)]
+    rewritten = [external_call_id(SIGNER, with_prefix(b"p." + b"x" * size), own, b"tag") for size in range(31)]
     assert max(map(len, rewritten)) == 255
     assert {internal_call_id(SIGNER, call_id) for call_id in rewritten} == {own}
 
 
 def test_rewritten_tag_encodes_party_and_dialog_id():
     for did, side in ((b"1", DIRECTION_TO_CALLER), (b"1", DIRECTION_TO_CALLEE), (b"2", DIRECTION_TO_CALLEE)):
-        hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=%b>" % did)
+        hiding = TopologyHidingState(b"atb", b"", b"<sip:h;lr;did=%b>" % did)
         party = decode_b2bua_tag(SIGNER, encrypt_tag(SIGNER, hiding, side, b"same"))
         assert (party.party, party.dialog_id, party.tag) == (side, did, b"same")
         assert encrypt_tag(SIGNER, hiding, side, b"") == b""
 
 
 def test_tag_too_long_to_rewrite_is_rejected():
-    hiding = TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>")
+    hiding = TopologyHidingState(b"atb", b"", b"<sip:h;lr;did=1>")
     rewritten = []
     with pytest.raises(BadMessage, match="too long"):
         rewritten.extend(encrypt_tag(SIGNER, hiding, DIRECTION_TO_CALLER, b"x" * size) for size in range(150, 255))
@@ -122,11 +123,11 @@ def test_replaces_parameters_are_case_insensitive():
     name = b"call;To-Tag=own;FROM-tag=other"
     assert split_replaces_value(name) == (b"call", b"own", b"other")
     assert to_tag_from_replaces(request(headers="Replaces: call;From-Tag=other;To-Tag=own")) == b"own"
-    rewritten = encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"tb", b"", b"<sip:h;lr;did=1>"), True, name)
+    rewritten = encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"atb", b"", b"<sip:h;lr;did=1>"), True, name)
     assert rewritten.startswith(b"call;To-Tag=own;FROM-tag=B2B.")
     assert decrypt_dialog_ids_in_header(SIGNER, rewritten) == name
-    external_id = external_call_id(SIGNER, b"th", b"call", b"other")
-    assert encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"t", b"th"), True, name) == name.replace(
+    external_id = external_call_id(SIGNER, with_prefix(b"th"), b"call", b"other")
+    assert encrypt_dialog_ids_in_header(SIGNER, TopologyHidingState(b"at", b"th"), True, name) == name.replace(
         b"call", external_id
     )
 
@@ -138,7 +139,7 @@ def test_cache_of_rewritten_values_is_limited():
     )
     for show in (
         partial(encrypt_tag, signer, hiding, DIRECTION_TO_CALLER),
-        partial(external_call_id, signer, b"th", b"x"),
+        partial(external_call_id, signer, with_prefix(b"th"), b"x"),
     ):
         signer.encrypted_call_id_and_tag_cache.update(dict.fromkeys(range(20_000)))
         show(b"tag")

@@ -35,6 +35,7 @@ from proxy.script_tables.record import NEVER_EXPIRES, ScriptTableRecord
 from proxy.script_tables.record import encode_script_table_record as encode_record
 from proxy.shm import layout
 from proxy.shm.batch_scan import iter_batches
+from proxy.shm.cipher_switch import NO_TRANSITION, ROLLBACK_PERIOD_S, read_switch_time
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.gateway_table import CALL_LIMIT_OVERRIDE_FIELD, OVER_CALL_LIMIT_COUNTER, GatewayTable
 from proxy.shm.history import EventKind, HistoryEvent
@@ -901,6 +902,23 @@ def test_node_report_of_an_unsupported_release_rejects_the_peer(clusterer, versi
     clusterer.topology.cluster_created_callbacks[-1](cluster)
     cluster.on_frame(encode_frame(ClusterFrame(FrameKind.NODE_REPORT, 1, 2, 7, 5, 1, body)), 0, WALL)
     assert cluster.link_by_peer[2].unsupported_version == (version if is_rejected else "")
+
+
+@pytest.mark.parametrize(
+    ("body", "expected"),
+    [
+        (b'{"version": "1.4.0"}', WALL // 1_000 + ROLLBACK_PERIOD_S),
+        (b'{"version": "1.4.0.post5+g3fcbb6ca", "cipher_switch_time": 1}', NO_TRANSITION),
+        (b'{"version": "2.0.0", "cipher_switch_time": 99}', 99),
+        (b'{"version": "2.1.0"}', NO_TRANSITION),
+    ],
+)
+def test_node_report_postpones_the_switch_to_aes_siv(clusterer, body, expected):
+    topology = clusterer.topology
+    FailoverReadiness(topology, Mock(), Mock())
+    topology.cluster_created_callbacks[-1](topology.clusters[1])
+    topology.clusters[1].on_frame(encode_frame(ClusterFrame(FrameKind.NODE_REPORT, 1, 2, 7, 5, 1, body)), 0, WALL)
+    assert read_switch_time(topology.process_context.tables.location.arena) == expected
 
 
 def test_silent_relay_is_reported_as_unchecked_only_by_a_standby_that_has_not_reported_it_as_down(clusterer, context):

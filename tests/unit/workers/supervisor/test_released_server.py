@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from proxy.registrar.binding import decode_bindings
 from proxy.registrar.edit import LocationEditor
 from proxy.registrar.key_migration import migrate_aor_keys
 from proxy.registrar.rules import RegistrarRules
+from proxy.shm.cipher_switch import read_switch_time
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.released_state import RECORDED, ReleasedServer
 from workers.runtime.child import ChildProcessSpec
@@ -80,6 +82,12 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.process_table.counters_per_process >= measures.SHM_COLUMNS_FOR_ALL_METRICS
     roles = {child["role"] for child in running.raw_state["children"]}
     assert {slot.spec.role for slot in family.slots if slot.pid} == roles
+
+
+def test_upgrade_issues_the_released_tokens_for_a_rollback(running):
+    resources, _ = take_over(running, running.config, child_specs(running.config))
+    assert running.state.counters, "they identify the release, if an earlier upgrade has left a switch time"
+    assert read_switch_time(resources.tables.location.arena) > time.time()
 
 
 def test_rollback_state_uses_format_of_released_version(running):
