@@ -11,6 +11,7 @@ CYTHON_ONLY_SOURCES: Final = [
     Path("proxy/shared_code.pyx"),
     Path("proxy/shm/arena.pyx"),
     Path("workers/streams/socket_calls.pyx"),
+    Path("workers/udp/datagram_calls.pyx"),
 ]
 # Policies may copy objects of these modules.
 _PICKLABLE_PREFIXES: Final = ("proxy/numbers/", "proxy/sip/", "proxy/registrar/lookup.")

@@ -23,7 +23,7 @@ from tests.support.servers.process_harness import SETTINGS, SOURCES, START_TIMEO
 from workers.storage.setup import create_tables
 from workers.system.pure_python import MODULE_PROVING_BUILD_IS_COMPLETE, PURE_PYTHON_ENV_VAR
 
-ALWAYS_COMPILED = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
+ALWAYS_COMPILED = ("arena.", "datagram_calls.", "shared_code.", "socket_calls.")  # modules with no pure Python version
 WAIT_TIMEOUT_S = 120.0  # allows loading the program twice on a busy machine
 
 pytestmark = pytest.mark.compiled

@@ -1,7 +1,7 @@
 """The base classes through which a UDP worker's event loop uses clocks, epoll and sockets.
 
-datagrams.pyx adds the system calls, and the simulations their own network. The methods are typed, so
-the compiled loop can call them without creating Python objects. That saving matters at low traffic,
+datagrams.py implements them with system calls. The methods are typed, so the
+compiled loop can call them without creating Python objects. That saving matters at low traffic,
 where every message needs a whole loop iteration.
 """
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 IncomingDatagram = tuple[int, bytes, int, bytes]  # listener, sockaddr, receive time in ns, data
 MAX_EPOLL_EVENTS = 16  # per call; the size of the arrays in loop_io.pxd
-MAX_DATAGRAMS_PER_READ = 64  # as in datagrams.pyx
+MAX_DATAGRAMS_PER_READ = 64  # as in datagram_calls.pyx
 MAX_DATAGRAMS_DISCARDED_AT_ONCE = 65_536
 _OVERLOADED_AFTER_FULL_BATCH_COUNT = 3  # consecutive ones
 
@@ -138,4 +138,4 @@ class BatchSocket:
 
     def send_pings(self, pings: PingBatch) -> int:
         """Send the next pings of a batch that are for this listener, and return their number; 0 after an error."""
-        return 0  # plain Python leaves them to `send`
+        return 0  # leaves them to `send`

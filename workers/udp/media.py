@@ -36,7 +36,7 @@ from workers.runtime.media_relays import (
 from workers.settings.host_values import is_host_name
 from workers.settings.media import DEFAULT_RTPENGINE_NG_PORT
 from workers.settings.value_types import Endpoint, parse_endpoint, parse_remote_endpoint
-from workers.udp.datagrams import receive_datagram, send_datagram
+from workers.udp.datagram_calls import receive_datagram, send_datagram
 
 _MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
 RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max

@@ -21,6 +21,7 @@ from proxy.shm import attach
 from proxy.shm.changes import ChangeLogRingBuffer
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.inbox import InterProcessQueue
+from proxy.sip.address import address_from_sockaddr
 from tests.support.cluster.simulated_voters import (
     SimulatedProbe,
     SimulatedUdpSocket,
@@ -42,7 +43,8 @@ from workers.tables import persistent, shared_files, users
 from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
-from workers.udp.loop_io import BatchSocket
+from workers.udp.datagram_calls import DatagramCalls
+from workers.udp.datagrams import DatagramSocket
 
 EPOCH_S: Final = 1_800_000_000  # the wall time at which a simulation starts
 TABLE_CAPACITY: Final = 128
@@ -126,7 +128,7 @@ class Machine:
             # A draw for the hash key of the wrong passwords would shift all later ones, and so every recorded seed.
             users: {"secrets": SimpleNamespace(randbits=lambda _: 1)},
             udp: {
-                "DatagramSocket": lambda fd, listener: SimulatedSocket(self.node, fd, listener),
+                "DatagramSocket": lambda fd, listener: DatagramSocket(fd, listener, SimulatedCalls(self.node, fd)),
                 "MediaRelaySockets": lambda _watch: self.node.open_relay_sockets(),
                 "MemoryTrimmer": lambda: SimpleNamespace(record_transaction_count=_do_nothing),
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
@@ -226,11 +228,15 @@ def _do_nothing(*_: object) -> None:
     pass
 
 
-class SimulatedSocket(BatchSocket):
-    """A worker's UDP socket. Its queue belongs to the node, so it outlives the worker."""
+class SimulatedCalls(DatagramCalls):
+    """The system calls of a worker's UDP socket. Its queue belongs to the node, so it outlives the worker.
 
-    def __init__(self, node: Any, fd: int, listener: int) -> None:
-        super().__init__(fd, listener)
+    A batch has one datagram. Segmentation would reorder the datagrams of different calls, and so every recorded seed.
+    """
+
+    def __init__(self, node: Any, fd: int) -> None:
+        self.can_segment = False
+        self._outgoing: tuple[bytes, bytes] | None = None
         self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
         self._batch: list[tuple[bytes, bytes]] = []
         self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
@@ -245,12 +251,24 @@ class SimulatedSocket(BatchSocket):
     def data_at(self, index: int) -> bytes:
         return self._batch[index][1]
 
-    def send(self, outbox: list[Any], failed_entries: list[Any]) -> None:
-        for entry in outbox:
-            data, address = entry[:2]
-            if not self._transmit(data, (address.host.decode().strip("[]"), address.port)):
-                self.last_send_errno = errno.ENETUNREACH  # Linux cannot send from an address that the host lacks
-                failed_entries.append(entry)
+    def first_received_ns(self, default_ns: int) -> int:
+        return default_ns
+
+    def add_message(self, sockaddr: bytes, data: bytes) -> bool:
+        if self._outgoing is not None:
+            return False
+        self._outgoing = sockaddr, data
+        return True
+
+    def add_packed_message(self, packed: bytearray, sockaddr_start: int, data_start: int, end: int) -> bool:
+        return self.add_message(bytes(packed[sockaddr_start:data_start]), bytes(packed[data_start:end]))
+
+    def flush(self) -> int:
+        assert self._outgoing is not None
+        (sockaddr, data), self._outgoing = self._outgoing, None
+        address = address_from_sockaddr(sockaddr)
+        is_sent = self._transmit(data, (address.host.decode().strip("[]"), address.port))
+        return 1 if is_sent else -errno.ENETUNREACH  # Linux cannot send from an address that the host lacks
 
     def kernel_drop_count(self) -> int:
         return 0

@@ -27,10 +27,10 @@ from proxy.sip.address import Address, parse_address
 from proxy.sip.scanner import datagram_call_id_hash, hash_call_id
 from proxy.transaction.layer import Transaction
 from tests.support.workers.child_fixtures import is_readable
+from workers.udp.datagrams import DatagramSocket
 from workers.udp.dispatch import DrainingWorker
 
 if TYPE_CHECKING:
-    from workers.udp.datagrams import DatagramSocket
     from workers.udp.dispatch import CallToWorkerDispatcher
 
 Outgoing = tuple[bytes, Address, int, Transaction | None]
@@ -53,8 +53,6 @@ def call_and_number(data: bytes) -> tuple[int, int]:
 
 @pytest.fixture
 def worker_socket() -> Iterator[DatagramSocket]:
-    from workers.udp.datagrams import DatagramSocket
-
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))
         sock.setblocking(False)
@@ -84,7 +82,7 @@ def arrived(peer: socket.socket, count: int) -> list[bytes]:
 @pytest.mark.parametrize("plain", [0, 10_000])
 @pytest.mark.parametrize("count", [1, 2, 3, 40, 256, 257, 600])
 def test_datagrams_arrive_intact_and_in_order_per_call(worker_socket, peers, plain, count):
-    worker_socket.plain = plain
+    worker_socket.unsegmented_count = plain
     rng = random.Random(count)
     numbers: dict[int, int] = defaultdict(int)
     outbox: list[Outgoing] = []
@@ -108,7 +106,6 @@ def test_datagrams_arrive_intact_and_in_order_per_call(worker_socket, peers, pla
             last[call] = number
 
 
-@pytest.mark.compiled
 def test_rejected_gso_batch_is_sent_singly_and_gso_resumes(worker_socket, peers):
     """UDP segmentation needs checksums, so disabling them makes the kernel reject a batch."""
     with socket.socket(fileno=os.dup(worker_socket.fd)) as same:
@@ -120,7 +117,7 @@ def test_rejected_gso_batch_is_sent_singly_and_gso_resumes(worker_socket, peers)
             worker_socket.send(outbox, failed)
             assert failed == []
             assert sorted(arrived(peers[0], 20)) == sorted(data for data, *_ in outbox)
-            return worker_socket.plain
+            return worker_socket.unsegmented_count
 
         assert send(has_checksums=True) == 0
         assert send(has_checksums=False) == 0, "only this batch was sent without GSO"
@@ -149,8 +146,6 @@ def test_send_failure_is_reported_and_rest_of_batch_arrives(worker_socket, peers
 
 def test_full_send_buffer_is_waited_for_until_timeout(peers):
     """A UDP send buffer never fills on loopback, so use a TCP connection that is not accepted."""
-    from workers.udp.datagrams import DatagramSocket
-
     with (
         socket.create_server(("127.0.0.1", 0), backlog=0) as deaf,
         socket.create_connection(deaf.getsockname()),
@@ -166,7 +161,6 @@ def test_full_send_buffer_is_waited_for_until_timeout(peers):
         assert (failed, worker_socket.last_send_errno) == (outbox, errno.EAGAIN)
 
 
-@pytest.mark.compiled
 def test_alternating_sizes_are_sent_grouped_by_size(worker_socket, peers):
     """The peer sees the sorting: all datagrams of one size arrive first."""
     sizes = [300, 200] * 8
@@ -259,8 +253,6 @@ def test_only_few_banned_datagrams_are_checked_for_emergency_calls(peers, dispat
 
 
 def test_receive_honours_batch_limit_and_reports_listener(worker_socket, peers, dispatch):
-    from workers.udp.datagrams import DatagramSocket
-
     third, calls = DatagramSocket(worker_socket.fd, 2), []
     third.anycast_router = SimpleNamespace(forward_if_owned_by_other_node=lambda listener, *_: calls.append(listener))
     for _ in range(3):
