@@ -616,6 +616,22 @@ def test_accounts_have_one_copy_and_one_function_that_changes_them():
     assert list_users(r"\bstore\.(put|delete)\(\*?(write|item)") == {"changes"}
 
 
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [
+        ("TransactionLayer|ProxyCore|create_worker_context|PolicyEventHandlers", {"workers/runtime/assembly.py"}),
+        ("install_policy|install_(dialog|fixed|reloadable)_features", {"workers/runtime/assembly.py"}),
+        ("WorkerContext", {"proxy/api/worker.py"}),
+        ("MediaAnchor|RequestStore|PushNotifier", {"workers/runtime/features.py"}),
+        ("WorkerAssembly", {"workers/udp/process.py", "sipherd/testing/fake_worker.py"}),
+    ],
+)
+def test_workers_and_the_test_kit_have_one_assembly(call, expected):
+    pattern = re.compile(rf"(?<!def )(?<!class )\b({call})\(")
+    callers = {path for path in sources() if path.suffix == ".py" and pattern.search(path.read_text())}
+    assert {path.relative_to(ROOT).as_posix() for path in callers} == expected
+
+
 def test_no_module_imports_from_a_test_module():
     """Definitions that several test modules need belong in tests/support."""
     for path, imported in imports_from_tests():

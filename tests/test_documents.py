@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
+from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters
 from proxy.sip.message import Message
 from sipherd.testing.fake_worker import Sent
@@ -127,7 +127,8 @@ def test_every_policy_snippet_runs(page, text, tmp_path):
     )
     gateways = {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}
     kit = PolicyKit(script, profiles=["caller"], gateways=gateways, routes={"": ["north"]})
-    kit.world.declared_rate_limits["carrier"] = RateLimitPipeConfig(300, 0)
+    pipes = {"carrier": RateLimitPipeConfig(300, 0)}
+    kit.world.worker.features[Ratelimit] = Ratelimit(kit.world.rate_limit_table, pipes, "TAILDROP", kit.world.counters)
     kit.register("sip:0301234@example.com", "sip:0301234@192.0.2.2:5060")
     *_, invite = kit.request("INVITE", "sip:0301234@example.com")
     assert invite.line.startswith("INVITE")

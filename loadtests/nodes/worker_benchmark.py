@@ -21,7 +21,9 @@ from proxy.shm.shards import CallIdToWorkerMap
 from proxy.shm.table_ids import LOCATION_TABLE_ID
 from proxy.sip.message import parse
 from sipherd.testing import policy_kit
+from sipherd.testing.fake_users import FakeUsers
 from sipherd.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
+from sipherd.testing.kit_services import enable_authentication
 from workers.policy.policy_script import RoutingScript, load_policy
 from workers.settings.routing import DEFAULT_SCRIPT
 from workers.settings.sections import Config
@@ -129,8 +131,8 @@ class WorkerBenchmark:
             max_expires=REGISTER_EXPIRES_S,
         )
         if operation == "digest" or operation in REGISTER_TEMPLATE_BY_VENDOR:
-            users = policy_kit.FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
-            policy_kit.enable_authentication(worker, users, Config(), directory)
+            users = FakeUsers({f"u{i}": "secret" for i in range(self.batch_size)})
+            enable_authentication(worker, users, Config(), directory)
         ring, inbox = ChangeLogRingBuffer.create(), InterProcessQueue.create()
         wake_fd = os.eventfd(0, os.EFD_NONBLOCK)
         worker.location.enable_change_log(ring, LOCATION_TABLE_ID)

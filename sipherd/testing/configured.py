@@ -1,8 +1,7 @@
-"""Applies a configuration to a policy under test in the same way as a real worker does."""
+"""Stand-ins for the tables, the scheduler and the media relays that a configuration gives a worker."""
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -11,38 +10,25 @@ from typing import Any, Final
 from proxy.api.periodic_tasks import PeriodicJobs
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.context import WorkerContext
-from proxy.features.auth.authentication import Authentication
-from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.lookups.http_lookup import PUSH_NOTIFICATION_URL_MARKER
-from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
-from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relays import MediaRelayClient
-from proxy.features.policy_tools.services import PolicyServices
-from proxy.features.toll_fraud.protected_mode import ProtectedMode
 from proxy.limits.bounds import MAX_PERIODIC_JOBS
 from proxy.script_tables.table import ScriptTable
 from proxy.shm.gateway_table import GatewayTable
-from proxy.shm.location_table import LocationTable
 from proxy.shm.named_integers import NamedSharedIntegers
 from proxy.shm.periodic_task_runs import PeriodicTaskCoordinator
-from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
 from proxy.transaction.timers import TimerOwner
-from sipherd.testing.fake_certificates import fake_certificate_download
-from sipherd.testing.fake_worker import SIGNING_SECRET, FakeWorker
+from sipherd.testing.fake_worker import FakeWorker
 from sipherd.testing.tables import without_descriptor
-from workers.runtime.features import FeatureResources, install_fixed_features, install_reloadable_features
+from workers.runtime.features import install_media_features
 from workers.runtime.media_relays import build_media_relay_sets, wrap_media_relays_as_gateways
 from workers.settings.media import MediaSettings
 from workers.settings.registrar_rules import registrar_options
-from workers.settings.routing_rules import build_emergency_matcher, build_script_tables
+from workers.settings.routing_rules import build_script_tables
 from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
-from workers.tables.limits import build_rate_limit_intervals
 
-_MAX_REQUESTS_AWAITING_PUSH: Final = 100  # capacity for requests that wait for a push notification
-_RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
 _MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
 _PACKETS_PER_SECOND: Final = 50
 _SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
@@ -63,26 +49,15 @@ def fake_worker_options(config: Config) -> dict[str, Any]:
         "streams": tuple(streams),
         "domains": tuple(item.lower().encode() for item in config.node.domains),
         "gateway_sets": config.gateways,
+        "transaction_capacity": config.limits.transactions,
         **registrar_options(config),
         "expires_jitter": 0.0,  # keep tests deterministic
     }
 
 
-def apply_config(
-    config: Config, fake_worker: FakeWorker, directory: Path, fake_http_responses: dict[str, tuple[int, bytes]]
-) -> None:
-    """Apply the limits, script tables, STIR/SHAKEN, push and media settings to a `FakeWorker`.
-
-    Args:
-        directory: Where the files of the shared-memory tables are created.
-        fake_http_responses: The responses of the fake HTTP servers, by URL. If push is configured,
-            a 200 response for push notifications is added.
-    """
-    worker = fake_worker.worker
-    pipes = without_descriptor(
-        RateLimitTable.create(None, _RATE_LIMIT_PIPE_CAPACITY, build_rate_limit_intervals(config.ratelimit))
-    )
-    files = {
+def create_script_tables(config: Config, directory: Path) -> dict[str, SharedKeyValueStore]:
+    """Create small tables for the `[tables]` sections, with their files in `directory`."""
+    return {
         name: without_descriptor(
             SharedKeyValueStore.create(
                 str(directory / f"table-{name}.table"),
@@ -91,22 +66,6 @@ def apply_config(
         )
         for name, table_settings in config.tables.items()
     }
-    if not config.flood.can_ban:
-        worker.features[PolicyServices].bans = None
-    if config.push.supported_providers:
-        fake_http_responses[PUSH_NOTIFICATION_URL_MARKER] = (200, b"")
-    if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
-        _FakeMediaRelays(fake_worker, config.media)
-    stored_requests = without_descriptor(
-        LocationTable.create(str(directory / "waking.table"), _MAX_REQUESTS_AWAITING_PUSH)
-    )
-    install_fixed_features(worker, config, stored_requests, os.getpid())
-    emergency = build_emergency_matcher(config.routing.emergency, fake_worker.script.country)
-    download = fake_certificate_download(config.stir, worker)
-    resources = FeatureResources(SIGNING_SECRET, pipes, files, emergency, download)
-    install_reloadable_features(worker, config, resources)
-    if Authentication in worker.features:  # the kit's users enable it without `[auth]`
-        worker.features[ProtectedMode] = None
 
 
 def start_periodic_tasks(fake_worker: FakeWorker) -> None:
@@ -149,6 +108,7 @@ class LazyKeyValueTables(dict[str, ScriptTable]):
     def __missing__(self, name: str) -> ScriptTable:
         """Create the script table `name` on first access."""
         file = self._directory / f"table-{name}.table"
+        file.unlink(missing_ok=True)  # that of a replaced worker
         records = without_descriptor(SharedKeyValueStore.create(str(file), _MAX_TABLE_ENTRIES))
         config = Config(tables={name: TableSettings()})
         self.update(build_script_tables(config, {name: records}, self._worker))
@@ -184,7 +144,7 @@ class FakeBans(dict[str, float]):
         """Do nothing: wrong passwords cause no bans in policy tests."""
 
 
-class _FakeMediaRelays:
+class FakeMediaRelays:
     """Fake rtpengine for policy tests: rewrites the SDP connection address to its own."""
 
     def __init__(self, fake_worker: FakeWorker, settings: MediaSettings) -> None:
@@ -193,8 +153,7 @@ class _FakeMediaRelays:
         table = without_descriptor(GatewayTable.create(None, sum(map(len, sets.values()))))
         self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
         self._relay_client.set_relays(wrap_media_relays_as_gateways(sets, table))
-        install_media_anchoring(worker, MediaAnchor(worker, self._relay_client))
-        worker.features[MediaAnchor].music_on_hold_path = settings.music
+        install_media_features(worker, self._relay_client, settings).music_on_hold_path = settings.music
 
     def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
         respond_as_media_relay(self._relay_client, relay_address, datagram)

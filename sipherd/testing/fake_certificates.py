@@ -6,13 +6,12 @@ import time
 from collections.abc import Callable
 
 from proxy.core.async_operations import AsyncOperation
-from proxy.core.context import WorkerContext
 from proxy.features.lookups.http_lookup import HttpLookup, HttpLookupClient, HttpResult
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP_URL_PREFIX, CERTIFICATE_REFRESH_MARKER
 from workers.settings.stir import StirSettings
 
 
-def fake_certificate_download(settings: StirSettings, worker: WorkerContext) -> Callable[[str], AsyncOperation]:
+def fake_certificate_download(settings: StirSettings, web: HttpLookupClient) -> Callable[[str], AsyncOperation]:
     """Return a function that downloads a certificate from the fake web servers and validates it.
 
     Validity is checked against the real clock, not the simulated one.
@@ -21,9 +20,8 @@ def fake_certificate_download(settings: StirSettings, worker: WorkerContext) -> 
     def start_lookup(url: str) -> AsyncOperation:
         from workers.settings.stir_trust import TrustStore  # needs the optional pyOpenSSL
 
-        web = worker.features[HttpLookupClient]
         url = url.removeprefix(CERTIFICATE_LOOKUP_URL_PREFIX).removeprefix(CERTIFICATE_REFRESH_MARKER)
-        result = web.start_lookup(url, None, "", settings.timeout_seconds, worker.now).outcome()
+        result = web.start_lookup(url, None, "", settings.timeout_seconds, 0.0).outcome()
         if not result.failure:
             validated = TrustStore(settings).validate_certificate_chain(result.body, time.time())
             result = HttpResult(200, validated.encode())

@@ -42,7 +42,10 @@ class FakeGateways:
     """The gateways of a policy under test, which can be marked down, full or disabled."""
 
     def __init__(
-        self, fake_worker: FakeWorker, sets: Mapping[str, Mapping[str, Any]], routes: Mapping[str, Sequence[str]]
+        self,
+        fake_worker: FakeWorker,
+        sets: Mapping[str, Mapping[str, Any] | GatewaySetSettings],
+        routes: Mapping[str, Sequence[str]],
     ) -> None:
         self._fake_worker = fake_worker
         self._gateway_state_table = without_descriptor(GatewayTable.create(None, MAX_GATEWAYS))

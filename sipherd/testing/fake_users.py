@@ -52,7 +52,7 @@ class FakeUsers:
         self.pbx_accounts: set[str] = set()
         self.suspended: set[str] = set()
         self.away = False
-        self._default_domain = default_domain
+        self.default_domain = default_domain
 
     def ask(self, kind: bytes, fields: FieldValues, pending: AsyncOperation) -> None:
         """Run a subscriber or alias query, and complete `pending` with its result at once."""
@@ -109,7 +109,7 @@ class FakeUsers:
 
     def _find_users(self, name: str, domain: str) -> dict[str, str]:
         domains = [user.rpartition("@")[2] for user in self.passwords if user.startswith(f"{name}@")]
-        domains += [domain or self._default_domain] if name in self.passwords and "@" not in name else []
+        domains += [domain or self.default_domain] if name in self.passwords and "@" not in name else []
         return {each: self._read_settings(name, each) for each in domains}
 
     def _find_aliases(self, name: str) -> dict[str, str]:

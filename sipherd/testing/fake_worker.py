@@ -1,30 +1,24 @@
 """A proxy core with a policy but no sockets: tests supply time, DNS and datagrams.
 
-It simulates what a worker does around the core. This project's tests and `PolicyKit` are built on
-it.
+It has the real worker's assembly (workers/runtime/assembly.py), and simulates what a worker does around the core.
+This project's tests and `PolicyKit` are built on it.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
-from proxy.api.worker import create_worker_context
 from proxy.constants import TRANSPORT_NAMES
-from proxy.core.context import WorkerContext
 from proxy.core.local_names import ServerIdentity
 from proxy.core.next_hop.locate import NextHop, NextHopResult, hop_address_if_ip_literal
 from proxy.core.proxy_core import ProxyCore
-from proxy.core.signing.signer import BranchAndRouteSigner
-from proxy.dialog.profiles import DialogProfiles
-from proxy.dialog.store import DialogStore
-from proxy.dialog.tracker import DialogTracker
 from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.resume import resume_transfer
-from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits import measures
 from proxy.registrar.rules import RegistrarRules
@@ -33,25 +27,24 @@ from proxy.shm.history import HistoryEvent
 from proxy.shm.location_table import LocationTable
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.profile_table import DialogProfileTable
-from proxy.shm.rate_limit_layout import RateLimitIntervals
 from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.sip.address import Address, address_with_transport, parse_hostport_with_uri_params
 from proxy.sip.message import Message, parse
-from proxy.subscriptions.subscriptions import Subscriptions
-from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.states import TransactionEvent
-from proxy.transaction.timers import TimerConfig
 from sipherd.testing.tables import without_descriptor
 from workers.policy.policy_script import RoutingScript
-from workers.runtime.dialogs import build_dialog_tracking_settings, install_dialog_features
-from workers.runtime.features import install_policy
+from workers.runtime.assembly import WorkerAssembly, WorkerResources, WorkerServices
+from workers.runtime.dialogs import DialogTables
 from workers.settings.gateways import GatewaySetSettings
+from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
+from workers.tables.limits import build_rate_limit_intervals
 
 SIGNING_SECRET: Final = b"sixteen bytes or more"
 TRANSPORT_ERROR_STIMULUS: Final = int(TransactionEvent.TRANSPORT_ERROR)
 START_UNIX_TIME_MS: Final = 1_700_000_000_000
+_RATE_LIMIT_CAPACITY: Final = 1_000
 
 
 class RecordingLog:
@@ -97,6 +90,23 @@ class RecordingLog:
         print(f"{event}:", *(f"{name}={value}" for name, value in fields.items()), file=sys.stderr)
 
 
+@cache
+def get_default_config() -> Config:
+    """Return the settings of a test without a configuration file. Its phones need not be on this host."""
+    config = Config()
+    return config.model_copy(update={"node": config.node.model_copy(update={"protected_mode": False})})
+
+
+class FakeServices(WorkerServices):
+    """The stand-ins for what is outside a simulated worker. This class has none."""
+
+    world: FakeWorker  # set before the worker is assembled
+
+    def complete_resources(self, resources: WorkerResources) -> WorkerResources:
+        """Return the resources of a new worker, with those added that the stand-ins provide."""
+        return resources
+
+
 class FakeWorker:
     """A simulated SIP worker without sockets, for tests.
 
@@ -108,6 +118,8 @@ class FakeWorker:
         dialogs: The `[dialog]` settings. If given, dialog tracking is enabled.
         cluster: The cluster state that the worker sees, if it is part of a cluster.
         gateway_sets: The `[gateways]` sections, for their settings that concern tracked calls.
+        config: The other settings. By default, they are those of an empty file, without protected mode.
+        services: Creates the stand-ins for other processes and servers. By default, there are none.
         **rules: Settings of the registrar.
     """
 
@@ -124,12 +136,17 @@ class FakeWorker:
         cluster: SharedClusterState | None = None,
         gateway_sets: Mapping[str, GatewaySetSettings] | None = None,
         location_capacity: int = 1000,
+        config: Config | None = None,
+        services: FakeServices | None = None,
         **rules: Any,
     ) -> None:
         self.location = without_descriptor(LocationTable.create(str(directory / "location.table"), location_capacity))
         self.process_table = without_descriptor(ProcessTable.create(None, 4, measures.SHM_COLUMNS_FOR_ALL_METRICS))
         self.counters = self.process_table.counters(3)
-        self.rate_limit_table = without_descriptor(RateLimitTable.create(None, 64, RateLimitIntervals()))
+        self.config = config or get_default_config()
+        self.services = services or FakeServices()
+        intervals = build_rate_limit_intervals(self.config.ratelimit)
+        self.rate_limit_table = without_descriptor(RateLimitTable.create(None, _RATE_LIMIT_CAPACITY, intervals))
         self.dialogs = dialogs
         self.node_id = 1
         self.cluster = cluster
@@ -143,7 +160,6 @@ class FakeWorker:
             self.subscription_table = without_descriptor(
                 LocationTable.create(str(directory / "subscriptions.table"), 2_000)
             )
-        self.declared_rate_limits: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised_addresses = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
@@ -178,37 +194,52 @@ class FakeWorker:
 
     def start_worker(self) -> None:
         """Start a fresh worker with no transaction state, as after a kill -9."""
-        self.layer = TransactionLayer(TimerConfig(), self.transaction_capacity)
-        is_multihomed = len(self.listeners) > 1
-        select_listeners = self._listeners_for if is_multihomed else None
-        identity = ServerIdentity(
-            self.listeners, self.domains, self.streams, self.advertised_addresses, select_listeners
-        )
-        self.worker = create_worker_context(
-            self.layer,
-            BranchAndRouteSigner(SIGNING_SECRET),
-            identity,
-            self.location,
-            self.registrar_rules,
-            self.counters,
-            self.log,
-            self.resolve,
-            181.0,
-        )
-        self.worker.features[Ratelimit] = Ratelimit(
-            self.rate_limit_table, self.declared_rate_limits, "TAILDROP", self.counters
-        )
-        if self.dialogs is not None:
-            tracker = self._create_dialog_tracker(self.dialogs, self.worker)
-            subscriptions = Subscriptions(self.subscription_table, self.worker.record_version_clock)
-            install_dialog_features(self.worker, tracker, subscriptions, self.dialogs, self.gateway_sets)
-            self.bridged_calls = self.worker.features[BridgeManager]
+        self.services.world = self
+        resources = self.services.complete_resources(self._list_resources())
+        assembly = WorkerAssembly(self._build_config(), self.script, resources)
+        self.worker, self.layer = assembly.worker, assembly.worker.transaction_layer
+        self.policy_events = assembly.policy_events
         self.worker.trying_delay_s = self.trying_delay_s
-        self.proxy_cores.append(ProxyCore(self.worker, self.script.on_request))
-        install_policy(self.worker, self.core, self.script)
+        self.proxy_cores.append(assembly.core)
         if self.dialogs is not None:
+            self.bridged_calls = self.worker.features[BridgeManager]
             self.bridged_calls.resume_transfer_callback = partial(resume_transfer, self.core)
         self.sync_clock()
+        assembly.install_features(self.services)
+
+    def _build_config(self) -> Config:
+        """Return the settings of a single node, with the attributes that a test may have changed."""
+        config = self.config
+        sections = {
+            "node": config.node.model_copy(update={"id": self.node_id}),
+            "limits": config.limits.model_copy(update={"transactions": self.transaction_capacity}),
+            "dialog": self.dialogs or config.dialog,
+            "gateways": self.gateway_sets,
+            "cluster": get_default_config().cluster,
+        }
+        return config.model_copy(update=sections)
+
+    def _list_resources(self) -> WorkerResources:
+        select_listeners = self._listeners_for if len(self.listeners) > 1 else None
+        dialog_tables = None
+        if self.dialogs is not None:
+            dialog_tables = DialogTables(self.dialog_table, self.profile_table, self.subscription_table, self.cluster)
+        return WorkerResources(
+            secret=SIGNING_SECRET,
+            pid=os.getpid(),
+            server_identity=ServerIdentity(
+                self.listeners, self.domains, self.streams, self.advertised_addresses, select_listeners
+            ),
+            registrar_rules=self.registrar_rules,
+            counters=self.counters,
+            log=self.log,
+            resolve=self.resolve,
+            location=self.location,
+            dialog_tables=dialog_tables,
+            stored_requests=None,
+            rate_limits=self.rate_limit_table,
+            script_tables={},
+        )
 
     def _listeners_for(self, destination: Address) -> int:
         """Return the listeners that are in the same /24 network as `destination`, as a bitmask in
@@ -217,15 +248,6 @@ class FakeWorker:
         network = destination.host.rpartition(b".")[0]
         indexed = enumerate(self.listeners)
         return sum(1 << i for i, address in indexed if network and address.host.startswith(network + b"."))
-
-    def _create_dialog_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
-        """Create the `DialogTracker` for the simulated `worker`, configured by the `[dialog]` section `settings`."""
-        profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
-        rules = build_dialog_tracking_settings(settings, node=self.node_id, timer_c=181)
-        store = DialogStore(
-            self.dialog_table, profiles, rules, worker.record_version_clock, self.counters, self.cluster
-        )
-        return DialogTracker(store)
 
     def sync_clock(self) -> None:
         """Set the worker's clocks to the simulated time `now`."""

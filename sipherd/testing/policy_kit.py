@@ -19,7 +19,6 @@ from __future__ import annotations
 import hashlib
 import re
 import shutil
-import sqlite3
 import tempfile
 import textwrap
 import weakref
@@ -32,34 +31,11 @@ from typing import Any, Final
 
 import orjson
 
-from proxy.api.password_source import PolicyPasswordSource
-from proxy.api.policy_tasks import PolicyEventHandlers
 from proxy.constants import SIP_PORT, TRANSPORT_NAMES, UDP
-from proxy.core.async_operations import AsyncOperation
-from proxy.core.context import WorkerContext
 from proxy.errors import BadMessage, SipherdError
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.directory import UserDirectory
-from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.auth.result_cache import UserCache
-from proxy.features.auth.throttle import PasswordThrottle
-from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.lookups.http_lookup import (
-    LOOKUP_UNREACHABLE,
-    HttpLookup,
-    HttpLookupClient,
-    HttpResult,
-    failed_http_result,
-)
-from proxy.features.lookups.sql_query import PolicySqlClient, decode_sql_query
-from proxy.features.lookups.typed_columns import encode_sql_value_with_type
 from proxy.features.policy_tools.services import PolicyServices
-from proxy.limits.bounds import MAX_SQL_ROWS
-from proxy.shm.leaky_buckets import LeakyBuckets
-from proxy.shm.nonce_table import NonceTable
 from proxy.shm.policy_events import encode_event_json
-from proxy.shm.query_cache_table import QueryCacheTable
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes
 from proxy.sip.header_ids import CONTACT, FROM, RECORD_ROUTE, TO, VIA
@@ -67,128 +43,31 @@ from proxy.sip.headers import parse_contacts
 from proxy.sip.message import Message, parse
 from proxy.sip.patching import build_ack, build_cancel
 from proxy.sip.uri import parse_uri
-from proxy.storage.queries import FieldValues, QueryKind, QueryStatus, encode_column_value
 from sipherd.testing.configured import (
-    FakeBans,
     FakePolicyCounters,
-    LazyKeyValueTables,
-    apply_config,
     fake_worker_options,
-    start_periodic_tasks,
 )
-from sipherd.testing.fake_gateways import FakeGateways
-from sipherd.testing.fake_tasks import FakeTasks
-from sipherd.testing.fake_trunks import FakeTrunks
-from sipherd.testing.fake_users import FakeUsers
-from sipherd.testing.fake_worker import SIGNING_SECRET, START_UNIX_TIME_MS, FakeWorker, Sent, address
-from sipherd.testing.tables import without_descriptor
+from sipherd.testing.fake_worker import (
+    FakeWorker,
+    Sent,
+    address,
+    get_default_config,
+)
+from sipherd.testing.kit_services import KitServices
 from workers.policy.policy_script import load_policy
-from workers.runtime.storage_client import StorageResult
 from workers.settings.file import load_config
-from workers.settings.routing_rules import build_auth_rules
+from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.service import ServiceSettings
 from workers.settings.storage import DialogSettings
 from workers.system.iso_times import parse_iso_time
-from workers.tables.users import WRONG_PASSWORD_BUCKETS
 
 CALLER = "192.0.2.1:5060"
 Headers = Mapping[str, str]
 
 
-class _FakeDatabase:
-    """In-memory database behind a policy's `sql_query`.
-
-    Fill it with `script`; set `away` to simulate an outage.
-    """
-
-    def __init__(self) -> None:
-        self.connection = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may finalise it
-        weakref.finalize(self, self.connection.close)
-        self.away = False
-        self.asked: list[tuple[str, dict[str, object]]] = []
-
-    def script(self, statements: str) -> None:
-        """Run SQL statements such as CREATE TABLE and INSERT to fill the database."""
-        self.connection.executescript(statements)
-
-    def ask(self, kind: int, fields: FieldValues, pending: AsyncOperation, seconds: float) -> None:
-        """Run a policy's SQL query and complete the future `pending` with its result at once.
-
-        `kind` is the `QueryKind`, and `fields` holds the encoded statement and its values, which
-        are also recorded in `asked`. The timeout `seconds` is ignored.
-        """
-        _, statement, values = decode_sql_query(fields)
-        self.asked.append((statement, dict(values)))
-        is_change, is_typed = (kind == QueryKind.POLICY_SQL_WRITE, kind == QueryKind.POLICY_SQL_QUERY_WITH_TYPES)
-        pending.finish(self.answer(statement, dict(values), is_change, is_typed))
-
-    def answer(
-        self, statement: str, values: dict[str, object], changes: bool = False, is_typed: bool = False
-    ) -> StorageResult:
-        """Execute an SQL statement on the in-memory database, and return a `StorageResult` as the
-        storage process would.
-
-        Args:
-            values: The values of the statement's named placeholders.
-            changes: True if the statement is a write. The result is then the number of affected
-                rows.
-            is_typed: True to encode each value in the result together with its type.
-        """
-        if self.away:
-            return StorageResult(QueryStatus.UNAVAILABLE, [])
-        try:
-            cursor = self.connection.execute(statement, values)
-            if changes:
-                count: FieldValues = [b"%d" % cursor.rowcount]
-                return StorageResult(QueryStatus.ANSWERED, [[b"count"], count])
-            rows = cursor.fetchmany(MAX_SQL_ROWS + 1)
-        except sqlite3.Error:
-            return StorageResult(QueryStatus.FAILED, [])
-        if len(rows) > MAX_SQL_ROWS:
-            return StorageResult(QueryStatus.RESULT_TOO_LARGE, [])
-        encode = encode_sql_value_with_type if is_typed else encode_column_value
-        names: FieldValues = [column[0].encode() for column in cursor.description]
-        return StorageResult(QueryStatus.ANSWERED, [names, *([encode(item) for item in row] for row in rows)])
-
-
 DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
-_AUTH_TABLE_CAPACITY: Final = 1_000
 _DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
-
-
-def _install_users(worker: WorkerContext, passwords: Mapping[str, str], config: Config) -> FakeUsers:
-    """Give a worker a user directory that is backed by fake users, and return those."""
-    users = FakeUsers(dict(passwords), worker.registrar.rules.domains.default_domain.decode())
-    worker.features[UserDirectory] = UserDirectory(worker, None, users.run_directory_query, config.auth.use_domain)
-    return users
-
-
-def enable_authentication(fake_worker: FakeWorker, users: FakeUsers, config: Config, directory: Path) -> None:
-    """Enable digest authentication in a `FakeWorker`, using the `[auth]` settings of `config`.
-
-    `users` replaces the subscriber database. The file of the user cache is created in
-    `directory`.
-    """
-    # Test users have plaintext passwords.
-    settings = config.auth.model_copy(update={"calculate_ha1": True})
-    config = config.model_copy(update={"auth": settings})
-    worker = fake_worker.worker
-    table = without_descriptor(QueryCacheTable.create(str(directory / "answers.table"), _AUTH_TABLE_CAPACITY))
-    user_cache = UserCache(table, ttl=600, negative_ttl=30, max_age_while_db_down_s=86_400)
-    send_query = PolicyPasswordSource(worker, users.ask).send_subscriber_query
-    worker.features[UserLookup] = UserLookup(worker, user_cache, send_query, lambda key: None)
-    lifetime_ms = settings.nonce_lifetime * 1_000
-    worker.features[Authentication] = Authentication(
-        build_auth_rules(config, worker.server_identity.default_host),
-        DigestNonceIssuer(SIGNING_SECRET, 1, lifetime_ms=lifetime_ms, binds_nonce_to_source=settings.bind_source),
-        without_descriptor(
-            NonceTable.create(None, _AUTH_TABLE_CAPACITY, lifetime_ms, START_UNIX_TIME_MS - lifetime_ms)
-        ),
-        worker.features[UserLookup],
-    )
-    buckets = without_descriptor(LeakyBuckets.create(None, WRONG_PASSWORD_BUCKETS))
-    worker.features[PasswordThrottle] = PasswordThrottle(buckets)
 
 
 def is_digest_challenge(response: Message) -> bool:
@@ -232,28 +111,6 @@ def _hex_digest(algorithm: str, text: str) -> str:
     return hashlib.new(name, text.encode(), usedforsecurity=False).hexdigest()
 
 
-class FakeWebServers(HttpLookupClient):
-    """Fake HTTP servers for a policy's lookups; URLs not in `answers` are unreachable."""
-
-    def __init__(self) -> None:  # makes no real requests
-        self.answers: dict[str, tuple[int, bytes]] = {}
-        self.asked: list[tuple[str, bytes | None]] = []
-        self.headers: list[dict[str, str]] = []  # of each request in `asked`
-
-    def start_lookup(
-        self, url: str, body: bytes | None, content_type: str, seconds: float, now: float, headers: str = ""
-    ) -> HttpLookup:
-        """Record a policy's HTTP request in `asked`, and return a lookup that has already completed
-        with the response in `answers`. A URL that is not in `answers` fails as unreachable.
-        """
-        self.asked.append((url, body))
-        self.headers.append(dict(line.split(": ", 1) for line in headers.split("\r\n")[:-1]))
-        lookup = HttpLookup()
-        response = self.answers.get(url)
-        lookup.finish(HttpResult(*response) if response else failed_http_result(LOOKUP_UNREACHABLE))
-        return lookup
-
-
 def _dialog_settings_for_test(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
@@ -269,11 +126,18 @@ def _dialog_settings_for_test(
 
 
 def _load_test_config(settings: str | Path | None, service: Mapping[str, Any] | None) -> Config:
-    config = Config() if settings is None else load_config(Path(settings))
+    config = get_default_config() if settings is None else load_config(Path(settings))
     if service is None:
         return config
     with_service = config.model_copy(update={"service": ServiceSettings.model_validate(service)})
     return with_service.add_what_the_service_needs()
+
+
+def _add_arguments(config: Config, gateways: Mapping[str, Mapping[str, Any]], has_users: bool) -> Config:
+    """Return a configuration with further gateway sets, and with authentication if the test has users."""
+    sets = config.gateways | {name: GatewaySetSettings.model_validate(each) for name, each in gateways.items()}
+    auth = config.auth.model_copy(update={"enabled": config.auth.enabled or has_users})
+    return config.model_copy(update={"gateways": sets, "auth": auth})
 
 
 def _build_datagram(head: list[str], body: bytes | str) -> bytes:
@@ -316,6 +180,8 @@ class PolicyKit:
         `service` has the settings of [service].
         """
         config = _load_test_config(settings, service)
+        policy = load_policy(Path(script or config.routing.script), config.service)
+        config = _add_arguments(config, gateways or {}, has_users=users is not None or bool(policy.find_password))
         options = {} if settings is None else fake_worker_options(config)
         if domains is not None:
             options["domains"] = tuple(domain.encode() for domain in domains)
@@ -323,7 +189,10 @@ class PolicyKit:
             options["listeners"] = tuple(listeners)
         directory = Path(tempfile.mkdtemp(prefix="sipherd-policy-"))
         self._finalizer = weakref.finalize(self, shutil.rmtree, directory, True)
-        policy = load_policy(Path(script or config.routing.script), config.service)
+        counters = FakePolicyCounters(None if settings is None else config.metrics.counters)
+        has_settings = settings is not None or service is not None
+        services = self._services = KitServices(config, directory, counters, routes or {}, has_settings)
+        services.users.passwords.update(users or {})
         self.world = FakeWorker(
             directory,
             policy,
@@ -331,41 +200,17 @@ class PolicyKit:
                 name.encode(): tuple(address(item) for item in addresses) for name, addresses in (names or {}).items()
             },
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
-            **options,
+            config=config,
+            services=services,
+            **(options | {"gateway_sets": config.gateways}),
         )
-        self.users = _install_users(self.world.worker, users or {}, config)
-        self._trunks = FakeTrunks(self.world.worker, self.users, config.auth.use_domain)
-        if users is not None or config.auth.enabled or self.world.script.find_password:
-            enable_authentication(self.world, self.users, config, directory)
-        sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
-        self._gateways = FakeGateways(self.world, sets, routes or {})
+        self.users, self.web, self.database = services.users, services.web, services.database
+        self.tasks, self.banned = services.tasks, services.bans
         self._address_table_rows: list[list[bytes | None]] = []
         self._dialplan_rows: list[list[bytes | None]] = []
-        self._install_fakes(directory, None if settings is None else config.metrics.counters)
-        if settings is not None or service is not None:
-            apply_config(config, self.world, directory, self.web.answers)
-        start_periodic_tasks(self.world)
-        self._policy_tasks = PolicyEventHandlers(self.world.worker)
-        self._policy_tasks.set_handlers(policy.on_start, policy.on_event)
         self._request_serial = 0
         self._callees_by_call_id_and_port: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._sent_invites: list[tuple[Message, Address, int]] = []
-
-    def _install_fakes(self, directory: Path, counters: Sequence[str] | None) -> None:
-        """Give the policy fake HTTP servers, SQL database, source bans, custom counters and key-value tables.
-
-        `directory` is where the tables' files are created. `counters` lists the allowed counter
-        names; None allows any name.
-        """
-        worker = self.world.worker
-        self.web = worker.features[HttpLookupClient] = FakeWebServers()
-        self.tasks = FakeTasks(worker, self.world.script)
-        self.database = _FakeDatabase()
-        worker.features[PolicySqlClient] = PolicySqlClient(self.database.ask, worker.counters, worker.log)
-        services = worker.features[PolicyServices]
-        self.banned = services.bans = FakeBans()
-        self._policy_counters = services.custom_counters = FakePolicyCounters(counters)
-        services.tables = LazyKeyValueTables(worker, directory)
 
     # -- test set-up ----------------------------------------------------------------------------
 
@@ -408,7 +253,7 @@ class PolicyKit:
 
         A number that ends in `*` is a block. A user who is not in `users` is created without a password.
         """
-        self._trunks.add(user, addresses, contacts, numbers)
+        self._services.trunks.add(user, addresses, contacts, numbers)
 
     def add_rule(self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = "") -> None:
         """Add a number translation rule to the simulated `dialplan` table. `match` is a regular
@@ -422,7 +267,7 @@ class PolicyKit:
         self, name: str, *, up: bool | None = None, enabled: bool | None = None, calls: int | None = None
     ) -> None:
         """Mark a gateway as up or down, enable or disable it, or set its number of calls."""
-        self._gateways.set_gateway_state(name, up, enabled, calls)
+        self._services.gateways.set_gateway_state(name, up, enabled, calls)
 
     def set_rates(
         self,
@@ -433,7 +278,7 @@ class PolicyKit:
         increments: tuple[int, int] = (60, 60),
     ) -> None:
         """Give a gateway a rate deck with these prices per minute, such as `{"49": "0.012"}`. None blocks a prefix."""
-        self._gateways.set_rates(gateway, prices, connection_fee, increments)
+        self._services.gateways.set_rates(gateway, prices, connection_fee, increments)
 
     # -- incoming messages ----------------------------------------------------------------------
 
@@ -527,13 +372,13 @@ class PolicyKit:
 
     def advance(self, seconds: float) -> list[Sent]:
         """Advance the clock, firing timers on time, and return what the proxy sends."""
-        self._policy_tasks.run_start_handlers()
+        self.world.policy_events.run_start_handlers()
         return self._ack_failures(self.world.collect_sent_messages() + self.world.wait(seconds))
 
     def event(self, name: str, /, **data: object) -> list[Sent]:
         """Pass an event to the policy's `on_event` handlers and return what the proxy sends."""
-        self._policy_tasks.run_start_handlers()
-        self._policy_tasks.on_event(encode_event_json(name, self.world.worker.wall, 1, orjson.dumps(data)))
+        self.world.policy_events.run_start_handlers()
+        self.world.policy_events.on_event(encode_event_json(name, self.world.worker.wall, 1, orjson.dumps(data)))
         return self.world.collect_sent_messages()
 
     # -- results --------------------------------------------------------------------------------
@@ -541,7 +386,7 @@ class PolicyKit:
     def count(self, statistic: str) -> int:
         """Return the value of a statistic, such as `sipherd:policy_errors`."""
         group, _, name = statistic.partition(":")
-        return self._policy_counters[name] if group == "policy" else self.world.count(statistic)
+        return self._services.counters[name] if group == "policy" else self.world.count(statistic)
 
     @property
     def log(self) -> list[str]:
@@ -565,7 +410,7 @@ class PolicyKit:
         return self._deliver(data, source, listener)
 
     def _deliver(self, data: bytes, source: Address, listener: int) -> list[Sent]:
-        self._policy_tasks.run_start_handlers()
+        self.world.policy_events.run_start_handlers()
         if source.transport != UDP and not listener:
             listener = self.world.worker.server_identity.find_compatible_listener(source, 0)
         return self._ack_failures(self.world.deliver(data, source, listener))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from proxy.core.context import WorkerContext
 from proxy.dialog.dialog import Dialog
@@ -21,13 +20,18 @@ from proxy.features.pickup.call_pickup import add_pickup_branch
 from proxy.features.recording.recorder_set import SetsWithoutReinviteChecks
 from proxy.features.recording.recordings import enable_recording
 from proxy.features.uac.credentials import PartyCredentials
+from proxy.shm.dialog_table import DialogTable
+from proxy.shm.location_table import LocationTable
+from proxy.shm.process_table import Counters
+from proxy.shm.profile_table import DialogProfileTable
+from proxy.shm.shared_cluster_state import SharedClusterState
 from proxy.subscriptions.subscriptions import Subscriptions
 from proxy.versions.hlc import HybridClock
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_to_worker_owning_call
 from workers.runtime.logs import Log
 from workers.settings.cluster_rules import gateway_quota_cluster_id
-from workers.settings.gateways import GatewaySetSettings
+from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import make_dialog_timer_settings
 
@@ -35,18 +39,39 @@ from workers.tables.dialogs import make_dialog_timer_settings
 _EARLY_DIALOG_TIME_BEYOND_TIMER_C_S: Final = 120
 
 
+class DialogTables(NamedTuple):
+    """The shared tables of dialog tracking."""
+
+    dialogs: DialogTable
+    profiles: DialogProfileTable
+    subscriptions: LocationTable
+    cluster_state: SharedClusterState | None
+
+
+def open_dialog_tables(process_context: ChildProcessContext) -> DialogTables | None:
+    """Return the tables of dialog tracking for use by this process, or None if it is off."""
+    tables = process_context.tables
+    if tables.dialogs is None or tables.dialog_profiles is None or tables.subscriptions is None:
+        return None
+    tables.dialogs.slabs.preferred_free_list = process_context.process_table_row
+    return DialogTables(tables.dialogs, tables.dialog_profiles, tables.subscriptions, tables.cluster_state)
+
+
 def create_dialog_tracker(process_context: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
-    table, profile_table = process_context.tables.dialogs, process_context.tables.dialog_profiles
-    if table is None or profile_table is None:
+    if (tables := open_dialog_tables(process_context)) is None:
         return None
-    table.slabs.preferred_free_list = process_context.process_table_row
-    settings = process_context.config.dialog
-    rules = dialog_tracking_settings_from_config(process_context)
-    uses_quotas = gateway_quota_cluster_id(process_context.config) > 0
-    profiles = DialogProfiles(profile_table, settings.profiles, settings.profiles_no_value, uses_quotas)
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
-    return DialogTracker(DialogStore(table, profiles, rules, clock, counters, process_context.tables.cluster_state))
+    return _build_dialog_tracker(process_context.config, tables, clock, counters)
+
+
+def _build_dialog_tracker(
+    config: Config, tables: DialogTables, clock: HybridClock, counters: Counters
+) -> DialogTracker:
+    uses_quotas = gateway_quota_cluster_id(config) > 0
+    profiles = DialogProfiles(tables.profiles, config.dialog.profiles, config.dialog.profiles_no_value, uses_quotas)
+    rules = _build_rules(config)
+    return DialogTracker(DialogStore(tables.dialogs, profiles, rules, clock, counters, tables.cluster_state))
 
 
 def create_subscription_store(process_context: ChildProcessContext, clock: HybridClock) -> Subscriptions:
@@ -54,14 +79,21 @@ def create_subscription_store(process_context: ChildProcessContext, clock: Hybri
 
     Call this only if dialog tracking is on, because the shared table does not exist otherwise.
     """
-    table, config = process_context.tables.subscriptions, process_context.config
+    table = process_context.tables.subscriptions
     assert table is not None
+    return _build_subscription_store(process_context.config, table, clock)
+
+
+def _build_subscription_store(config: Config, table: LocationTable, clock: HybridClock) -> Subscriptions:
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
 def dialog_tracking_settings_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
     """Build the `DialogTrackingSettings` from the configuration of this process."""
-    config = process_context.config
+    return _build_rules(process_context.config)
+
+
+def _build_rules(config: Config) -> DialogTrackingSettings:
     nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
     return build_dialog_tracking_settings(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 
@@ -116,35 +148,19 @@ class DialogStateLogger:
         )
 
 
-def enable_dialog_tracking(process_context: ChildProcessContext, worker: WorkerContext) -> DialogStateLogger:
-    """Enable dialog tracking in a worker process, if it is configured."""
-    tracker = create_dialog_tracker(process_context, worker.record_version_clock)
-    if tracker is None:
-        set_dialog_tracker(worker, None)
-    else:
-        config = process_context.config
-        subscriptions = create_subscription_store(process_context, worker.record_version_clock)
-        install_dialog_features(worker, tracker, subscriptions, config.dialog, config.gateways)
-    return DialogStateLogger(process_context.log)
-
-
-def install_dialog_features(
-    worker: WorkerContext,
-    tracker: DialogTracker,
-    subscriptions: Subscriptions,
-    settings: DialogSettings,
-    gateway_sets: Mapping[str, GatewaySetSettings],
-) -> None:
+def install_dialog_features(worker: WorkerContext, config: Config, tables: DialogTables) -> None:
     """Install dialog tracking, the features that build on it, and their internal message handlers."""
-    tracker.subscriptions = subscriptions
+    clock = worker.record_version_clock
+    tracker = _build_dialog_tracker(config, tables, clock, worker.counters)
+    subscriptions = tracker.subscriptions = _build_subscription_store(config, tables.subscriptions, clock)
     set_dialog_tracker(worker, tracker)
     bridges = enable_bridging(worker, tracker)
     enable_recording(worker)
     worker.features[SetsWithoutReinviteChecks] = SetsWithoutReinviteChecks(
-        name for name, each in gateway_sets.items() if not each.reinvite_checks
+        name for name, each in config.gateways.items() if not each.reinvite_checks
     )
     worker.features[PartyCredentials] = PartyCredentials(
-        (each.party_key, (each.username.encode(), each.password.encode())) for each in settings.credentials
+        (each.party_key, (each.username.encode(), each.password.encode())) for each in config.dialog.credentials
     )
     notify_sender, handlers = NotifySender(worker, subscriptions), worker.internal_message_handlers
     handlers[int(InternalMessage.BRIDGED_LEG_WORK_DUE)] = bridges.on_worker_message

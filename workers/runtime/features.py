@@ -1,8 +1,4 @@
-"""Installs the policy and the configured features in a worker.
-
-UDP workers and the policy test kit both use these functions, so a policy is tested with the features that it will run
-with. They differ only in the tables and services that they pass in.
-"""
+"""The steps in which assembly.py and its services install the policy and the configured features in a worker."""
 
 from __future__ import annotations
 
@@ -26,6 +22,8 @@ from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.in_dialog.leg_guard import LegGuard
 from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bypass import configure_media_bypass
+from proxy.features.media.hooks import install_media_anchoring
+from proxy.features.media.relays import MediaRelayClient
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.features.push.wake_up import PushNotifier
@@ -43,6 +41,7 @@ from proxy.shm.rate_limit_table import RateLimitTable
 from proxy.shm.script_records import SharedKeyValueStore
 from workers.policy.policy_script import RoutingScript
 from workers.runtime.internal_messages import InternalMessage
+from workers.settings.media import MediaSettings
 from workers.settings.routing_rules import apply_worker_limits, build_rate_limiter, build_script_tables
 from workers.settings.sections import Config
 from workers.settings.stir_rules import apply_stir_settings
@@ -66,6 +65,18 @@ def install_fixed_features(worker: WorkerContext, config: Config, stored_request
     store = worker.features[RequestStore] = RequestStore(worker, stored_requests, pid)
     if config.push.supported_providers:
         worker.features[PushNotifier] = PushNotifier(worker, store)
+
+
+def install_media_features(
+    worker: WorkerContext, relay_client: MediaRelayClient, settings: MediaSettings
+) -> MediaAnchor:
+    """Install media anchoring with the relays that `relay_client` reaches, and return the feature."""
+    anchor = MediaAnchor(worker, relay_client)
+    install_media_anchoring(worker, anchor)
+    anchor.allows_handover = settings.handover
+    anchor.has_strict_source = settings.strict_source
+    anchor.link_addresses.links_relays_locally = settings.private_links
+    return anchor
 
 
 def install_reloadable_features(worker: WorkerContext, config: Config, resources: FeatureResources) -> None:

@@ -15,7 +15,6 @@ from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.proxy_core import ProxyCore
 from proxy.features.media.anchoring import MediaAnchor
-from proxy.features.media.hooks import install_media_anchoring
 from proxy.features.media.relay_location import is_loopback_relay
 from proxy.features.media.relays import MediaRelayClient
 from proxy.features.media_moves.former_sessions import FormerSessionCleanup
@@ -25,6 +24,7 @@ from proxy.shm.gateway_table import IS_DISABLED_FIELD
 from proxy.shm.shared_cluster_state import PEERS_IN_SYNC
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import request_media_check
+from workers.runtime.features import install_media_features
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.media_relays import (
     MediaRelaySets,
@@ -137,11 +137,7 @@ class MediaRelayListUpdater:
         self._relay_client.liveness.is_on_failed_node = self._is_on_failed_node
         self._relay_client.liveness.are_peers_running = self._are_peers_running
         sockets.on_port_closed = self._relay_client.liveness.on_port_closed
-        self._media_anchoring_feature = MediaAnchor(worker, self._relay_client)
-        install_media_anchoring(worker, self._media_anchoring_feature)
-        self._media_anchoring_feature.allows_handover = process_context.config.media.handover
-        self._media_anchoring_feature.has_strict_source = process_context.config.media.strict_source
-        self._media_anchoring_feature.link_addresses.links_relays_locally = process_context.config.media.private_links
+        self._media_anchoring_feature = install_media_features(worker, self._relay_client, process_context.config.media)
         if Legs in worker.features:
             _enable_moves(process_context, worker, self._media_anchoring_feature)
 

@@ -1,4 +1,4 @@
-"""The UDP worker: assembles the proxy core and its components and runs the main loop.
+"""The UDP worker: connects the proxy core to its sockets and the other processes, and runs the main loop.
 
 event_loop.py describes one iteration. The worker only ever waits for datagrams, its inbox, timers
 and the resolver.
@@ -16,13 +16,10 @@ from functools import partial
 
 import proxy.api.public.handlers  # noqa: F401 - policies need it, and so all workers inherit it from the supervisor
 from proxy.api.periodic_tasks import PeriodicJobs
-from proxy.api.policy_tasks import PolicyEventHandlers
-from proxy.api.worker import create_worker_context
 from proxy.constants import TCP, TRANSPORT_NAMES, UDP
 from proxy.core.call_jobs import JobRunner
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.large_requests import TcpFallbackForLargeRequests
-from proxy.core.proxy_core import ProxyCore
 from proxy.core.signing.released_tokens import select_token_cipher
 from proxy.core.signing.signer import BranchAndRouteSigner
 from proxy.errors import ConfigError
@@ -50,12 +47,10 @@ from proxy.shm.table_ids import CHANGE_LOG_READER_ID_FOR_STORAGE
 from proxy.shm.worker_table import WorkerCommand
 from proxy.storage.modes import MIRRORED_TO_DB_MODES, SQL_ONLY, SYNCHRONOUS_WRITE_MODES
 from proxy.storage.rejected_writes import RejectedWritesCache
-from proxy.transaction.layer import TransactionLayer
-from proxy.transaction.timers import TimerConfig
 from workers.policy.policy_script import RoutingScript, run_script
+from workers.runtime.assembly import WorkerAssembly, WorkerResources, WorkerServices
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.dialogs import enable_dialog_tracking
-from workers.runtime.features import install_fixed_features
+from workers.runtime.dialogs import DialogStateLogger, open_dialog_tables
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
@@ -100,7 +95,7 @@ _STARTUP_POLL_INTERVAL_MS = 5
 MAX_DATAGRAMS_BUFFERED_AT_STARTUP = 1_000  # datagrams from other workers buffered during start-up
 
 
-class UdpWorker:
+class UdpWorker(WorkerServices):
     """One UDP worker: its sockets, inbox, timers, proxy core and main loop.
 
     `poller_class` provides the event loop's clocks and epoll calls. The default class reads the
@@ -117,26 +112,17 @@ class UdpWorker:
         self.poller = select.epoll()
         self.resolver = create_resolver(process_context, self.watch_socket)
         self.watched_fds: set[int] = set()
-        limits = process_context.config.limits
-        timers = TimerConfig(timer_c=float(limits.timer_c_seconds))
-        self.transaction_layer = TransactionLayer(timers, limits.transactions)
-        self.worker_context = create_worker_context(
-            self.transaction_layer,
-            BranchAndRouteSigner(process_context.secret),
-            revision.server_identity,
-            _select_location_table(process_context),
-            revision.registrar_rules,
-            counters,
-            process_context.log,
-            self.resolver.resolve,
-            timers.timer_c,
-        )
-        self.dialog_state_logger = enable_dialog_tracking(process_context, self.worker_context)
+        self._revision = revision
+        assembly = WorkerAssembly(process_context.config, revision.policy_script, self._list_resources(counters))
+        self.worker_context = assembly.worker
+        self.transaction_layer = assembly.worker.transaction_layer
+        self.policy_tasks = assembly.policy_events
+        self.dialog_state_logger = DialogStateLogger(process_context.log)
         pass_to_owner = dispatch.pass_stateful_request_to_owner_worker
         self.worker_context.hand_over_to_call_id_owner = pass_to_owner
         self._setup_http_lookups()
         self.loop = WorkerEventLoop(
-            ProxyCore(self.worker_context, revision.policy_script.on_request),
+            assembly.core,
             sockets,
             dispatch,
             process_context.tables.inbox(process_context.index),
@@ -159,25 +145,36 @@ class UdpWorker:
             _find_draining_workers(process_context),
             self._install_policy,
         )
-        self._setup_features(revision)
-
-    def _setup_features(self, revision: PreparedWorkerConfig) -> None:
-        """Set up overload control, dialogs, media relays, storage, gateways and the worker's other
-        components, with their periodic tasks.
-        """
         self.worker_context.set_time(time.monotonic(), wall_ms())
         self._schedule_once_per_second_tasks()
         self._setup_dialog_tasks()
-        self._setup_media_relays()
-        self._setup_phone_reachability()
-        self._setup_storage()
+        assembly.install_features(self)
+        self._publish_settings()
+
+    def _list_resources(self, counters: Counters) -> WorkerResources:
+        context = self.process_context
+        return WorkerResources(
+            secret=context.secret,
+            pid=os.getpid(),
+            server_identity=self._revision.server_identity,
+            registrar_rules=self._revision.registrar_rules,
+            counters=counters,
+            log=context.log,
+            resolve=self.resolver.resolve,
+            location=_select_location_table(context),
+            dialog_tables=open_dialog_tables(context),
+            stored_requests=context.tables.requests_awaiting_phones,
+            rate_limits=context.tables.rate_limits,
+            script_tables=context.tables.script_tables,
+        )
+
+    def connect_policy_services(self) -> None:
+        """Set up overload control, the policy's periodic tasks, its bans and its counters."""
         self._setup_overload_control()
-        self._setup_policy_tasks()
-        revision.apply_to_worker(self.worker_context, self.loop)
+        self._setup_periodic_tasks()
+        self._revision.apply_to_worker(self.worker_context, self.loop)
         if self.database_lists is not None:
             self.database_lists.choose_offered_digest_algorithms()
-        self._setup_gateways()
-        self._publish_settings()
 
     def _setup_http_lookups(self) -> None:
         """Connect the worker to the `lookups` child process, which performs HTTP requests for it.
@@ -207,7 +204,7 @@ class UdpWorker:
         worker = self.worker_context
         select_token_cipher(worker.branch_and_route_signer, self.process_context.tables.location.arena, worker.wall)
 
-    def _setup_gateways(self) -> None:
+    def connect_gateways(self) -> None:
         """Create the worker's `GatewayConfigUpdater`, which applies changed gateway definitions once a second."""
         self.gateways = GatewayConfigUpdater(self.process_context, self.worker_context, self.media_relay_updater)
         self.loop.once_per_second_tasks.append(self.gateways.tick)
@@ -243,18 +240,16 @@ class UdpWorker:
         self.loop.read_handler_by_fd[fd] = partial(self.media_relay_sockets.receive, fd, client, self.loop.proxy_core)
         self.poller.register(fd, select.EPOLLIN)
 
-    def _setup_phone_reachability(self) -> None:
-        """Set up the features that reach phones behind NAT, on other nodes or by push.
-
-        These are NAT keepalives, routing via a contact's home node, push notifications, and sending
-        over TCP, TLS and WebSocket connections.
-        """
+    def connect_relays(self) -> None:
+        """Set up the media relays, NAT keepalives, and routing via a contact's home node."""
+        self._setup_media_relays()
         self.loop.timeout_check_callbacks.append(NatPinger(self.process_context, self.worker_context, self.loop).tick)
         self.worker_context.features[RegistrarNodeRouter] = build_registrar_node_router(
             self.process_context, self.worker_context.branch_and_route_signer
         )
-        stored_requests = self.process_context.tables.requests_awaiting_phones
-        install_fixed_features(self.worker_context, self.process_context.config, stored_requests, os.getpid())
+
+    def connect_phones(self) -> None:
+        """Set up refresh pushes, and sending over TCP, TLS and WebSocket connections."""
         self.stored_requests = self.worker_context.features[RequestStore]
         if self.process_context.config.push.supported_providers:
             pusher = RefreshPusher(self.process_context, self.worker_context, self.loop)
@@ -269,7 +264,7 @@ class UdpWorker:
             on_unsent = partial(on_request_send_failed, self.worker_context)
             self.worker_context.internal_message_handlers[int(InternalMessage.REQUEST_SEND_FAILED)] = on_unsent
 
-    def _setup_storage(self) -> None:
+    def connect_storage(self) -> None:
         """Set up the storage client and the configured features that depend on the database."""
         process_context, worker, loop = self.process_context, self.worker_context, self.loop
         self.storage_client = StorageClient(process_context, worker, os.getpid() << 16)
@@ -312,14 +307,11 @@ class UdpWorker:
         """Install the policy in the core, wrapped to reject new requests if the worker is stopping."""
         self.loop.proxy_core.policy = self.lifecycle.wrap_policy_for_draining(self.policy_script.on_request)
 
-    def _setup_policy_tasks(self) -> None:
-        """Set up the policy's handlers that have no request: timers, start-up and events."""
+    def _setup_periodic_tasks(self) -> None:
+        """Schedule the policy's periodic tasks."""
         self.periodic_tasks = create_task_scheduler(self.process_context, self.worker_context)
         self.periodic_tasks.set_jobs(self.policy_script.periodic_tasks)
         self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
-        self.policy_tasks = PolicyEventHandlers(self.worker_context)
-        self.policy_tasks.set_handlers(self.policy_script.on_start, self.policy_script.on_event)
-        self.worker_context.internal_message_handlers[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
 
     def _run_periodic_tasks(self) -> None:
         """Start the policy's due periodic tasks, unless the worker is draining."""

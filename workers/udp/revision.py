@@ -11,7 +11,6 @@ from proxy.features.toll_fraud.protected import GatewayAndTrustedAddresses
 from proxy.shm.policy_counters import PolicyCounters
 from workers.runtime.bans import create_ban_manager, create_flood_guard
 from workers.runtime.emergency import publish_country
-from workers.runtime.features import FeatureResources, install_policy, install_reloadable_features
 from workers.settings.registrar_rules import (
     advertised_addresses,
     build_registrar_rules,
@@ -46,12 +45,8 @@ class PreparedWorkerConfig:
         self.flood_guard = create_flood_guard(process_context, self.ban_manager, self.emergency.matches_datagram)
 
     def apply_to_worker(self, worker: WorkerContext, loop: WorkerEventLoop) -> None:
-        """Install the settings and the policy's handlers in a worker and its event loop."""
+        """Install the settings that involve the node or the event loop."""
         process_context, config = self.process_context, self.process_context.config
-        tables = process_context.tables
-        resources = FeatureResources(process_context.secret, tables.rate_limits, tables.script_tables, self.emergency)
-        install_reloadable_features(worker, config, resources)
-        install_policy(worker, loop.proxy_core, self.policy_script)
         worker.features[GatewayAndTrustedAddresses].set_cluster_hosts(_peer_hosts(process_context))
         worker.load_shedder.apply_settings(build_overload_rules(config))
         services = worker.features[PolicyServices]

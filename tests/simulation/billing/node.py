@@ -26,8 +26,9 @@ from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.little_endian import get_u32
 from sipherd.testing.configured import LazyKeyValueTables, fake_worker_options
 from sipherd.testing.fake_gateways import FakeGateways
+from sipherd.testing.fake_users import FakeUsers
 from sipherd.testing.fake_worker import START_UNIX_TIME_MS, FakeWorker
-from sipherd.testing.policy_kit import FakeUsers, enable_authentication
+from sipherd.testing.kit_services import enable_authentication
 from sipherd.testing.tables import without_descriptor
 from tests.simulation.billing.sites import DEAD_IP, TRANSPORTS, Site, format_listeners
 from tests.support.cluster.simulated_users import install_simulated_users

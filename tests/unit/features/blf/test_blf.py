@@ -13,7 +13,9 @@ from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
 from proxy.subscriptions.notifier import MAX_CALL_LIVENESS_CHECKS_PER_TICK, MAX_USERS_CHECKED_PER_TICK, Notifier
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
-from sipherd.testing.policy_kit import FakeUsers, credentials, enable_authentication
+from sipherd.testing.fake_users import FakeUsers
+from sipherd.testing.kit_services import enable_authentication
+from sipherd.testing.policy_kit import credentials
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
 from tests.support.features.blf_harness import DeskPhone, Harness

@@ -6,7 +6,9 @@ import pytest
 
 from proxy.shm.named_values import encode_pairs
 from proxy.subscriptions import notifier
-from sipherd.testing.policy_kit import FakeUsers, credentials, enable_authentication
+from sipherd.testing.fake_users import FakeUsers
+from sipherd.testing.kit_services import enable_authentication
+from sipherd.testing.policy_kit import credentials
 from tests.support.calls.flow import Flow
 from tests.support.calls.world import address
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password

@@ -9,7 +9,7 @@ import pytest
 
 import sipherd
 from loadtests.phones.scripted_phone import ScriptedPhone
-from proxy.features.policy_tools.ratelimit import RateLimitPipeConfig
+from proxy.features.policy_tools.ratelimit import Ratelimit, RateLimitPipeConfig
 from proxy.limits import counters as counter_ids
 from proxy.limits.algorithms import ALGORITHM_SLOT_BASED_TAILDROP, rate_limit_algorithm_id
 from proxy.limits.bounds import MAX_RATE_LIMIT_REQUEST_COUNT
@@ -53,19 +53,24 @@ def test_second_algorithm_window_is_not_aligned_to_the_clock(tmp_path):
     assert passed == [200, 503, 200]
 
 
+def declare_trunk_limit(world, limit):
+    pipes = {"trunk": RateLimitPipeConfig(limit, ALGORITHM_SLOT_BASED_TAILDROP)}
+    world.worker.features[Ratelimit] = Ratelimit(world.rate_limit_table, pipes, "TAILDROP", world.counters)
+
+
 @pytest.mark.parametrize(
     ("own", "declared", "passed"),
     [((), 1, 1), ((), 3, 3), ((2,), 1, 2), ((0,), 1, 0), ((MAX_RATE_LIMIT_REQUEST_COUNT,), 1, 4)],
 )
 def test_policy_limit_overrides_declared_limit(tmp_path, own, declared, passed):
     world = world_of(tmp_path, lambda request: request.rate_limit("trunk", *own))
-    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(declared, ALGORITHM_SLOT_BASED_TAILDROP)
+    declare_trunk_limit(world, declared)
     assert statuses(world, 4) == [200] * passed + [503] * (4 - passed)
 
 
 def test_policy_algorithm_overrides_declared_algorithm(tmp_path):
     world = world_of(tmp_path, lambda request: request.rate_limit("trunk", algorithm="FEEDBACK"))
-    world.declared_rate_limits["trunk"] = RateLimitPipeConfig(1, ALGORITHM_SLOT_BASED_TAILDROP)
+    declare_trunk_limit(world, 1)
     assert statuses(world, 1) == [200]
     (pipe,) = rate_limit_admin.list_pipes(world.rate_limit_table, 0)
     assert (pipe.limit, pipe.algorithm) == (1, rate_limit_algorithm_id("FEEDBACK"))

@@ -17,7 +17,7 @@ from proxy.registrar.push import PushRecipient, PushRules
 from proxy.registrar.rules import RegistrarRules
 from proxy.sip.header_ids import FROM
 from sipherd.testing.fake_worker import address
-from sipherd.testing.policy_kit import FakeWebServers
+from sipherd.testing.kit_services import FakeWebServers
 from tests.support.calls.bench import forwarding_state_of, request, server_of
 from tests.support.calls.world import World
 from tests.support.features.push_phones import TOKEN, Phones, statuses

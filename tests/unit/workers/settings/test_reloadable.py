@@ -20,13 +20,13 @@ from proxy.limits.algorithms import ALGORITHM_RED
 from proxy.limits.source_keys import parse_source_key
 from proxy.sip.digest_algorithms import SHA_256
 from tests.support.features.digest_auth import AuthWorld
-from tests.support.workers.changed_settings import IDLE_LOOP, with_setting
+from tests.support.workers.changed_settings import with_setting
 from tests.support.workers.udp_worker import Harness
 from workers.policy.policy_script import load_policy
+from workers.runtime.features import install_policy
 from workers.settings.reloadable import RELOADABLE_SETTINGS
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings, PartyLogin
-from workers.udp.revision import PreparedWorkerConfig
 
 # (section, setting, new value) -> (function that reads it from a worker, expected result)
 # fmt: off
@@ -171,7 +171,7 @@ def test_worker_applies_reloaded_setting(changed, seen, context, config):
     assert results[1] == expected != results[0]
 
 
-def test_worker_enables_features_that_reloaded_policy_uses(context, config, tmp_path):
+def test_worker_enables_features_that_reloaded_policy_uses(tmp_path):
     text = """
 import sipherd
 
@@ -184,12 +184,12 @@ async def find_password(server, user, realm): return None
 """
     (tmp_path / "world").mkdir()
     node = AuthWorld(tmp_path / "world", dialogs=DialogSettings(enabled=True))
-    context.listeners, results = node.listeners, []
+    results = []
     for method, statement in (("MESSAGE", "request.hide_topology()"), ("INVITE", "pass"), ("MESSAGE", "pass")):
         file = tmp_path / "policy.py"
         file.write_text(text.format(method, statement))
         script, worker = load_policy(file), node.worker
-        PreparedWorkerConfig(context, script).apply_to_worker(worker, IDLE_LOOP)
+        install_policy(worker, node.core, script)
         assert (worker.policy_reply_handler, worker.features[PolicyServices].find_password) == (
             script.on_reply,
             script.find_password,
