@@ -190,7 +190,9 @@ class DatagramSocket(BatchSocket):
     def _build_sort_key(self, entry: QueuedOutgoingDatagram) -> int:
         """Return an entry's rank in its call, a hash of its destination and its size, above eight free bits."""
         data, address, transaction = entry[0], entry[1], entry[3]
-        p, sockaddr, rank = data, address.sockaddr, 0
+        p = data
+        sockaddr = address.sockaddr
+        rank = 0
         # a stateless response has no ordering constraint with other messages
         if transaction is not None or (len(data) and p[0] != ord("S")):
             call_hash = 0 if transaction is None else transaction.call_id_hash

@@ -1,4 +1,4 @@
-"""Configurations with one changed setting, and an idle event loop."""
+"""Configurations with one changed setting."""
 
 from __future__ import annotations
 

@@ -133,14 +133,20 @@ SIGNED_SAMPLES = {
     "call": b"PBX.Xrer0MArB7W3bvWYbrVeAGp3igAGN",
     "other side": b"B2B.F8lUSNT8tGw2WIEgV5p5",
 }
+AES_SIV_SAMPLES = {
+    "texts": b"ZjFiNuskg1SLB4eHPy7XuWhJrQ1N1gUIYfjS0BD6",
+    "call": b"PBX.EWYWmgqHMfBDNtyErqX1wbG_BI31ZTGmH5NjANT",
+    "other side": b"B2B.pWO1MGgTrUoBvNUrUzYtYg6BcfQrSSU",
+}
 
 
-def signed_samples() -> dict[str, object]:
+def signed_samples(has_aes_siv: bool) -> dict[str, object]:
     """Return one sample of every signed value, computed with a fixed secret."""
     signer, call = BranchAndRouteSigner(b"a secret of the cluster"), b"c1"
     others = [parse(invite().data.replace(b"INVITE", method)) for method in (b"ACK", b"REGISTER")]
     nonces = DigestNonceIssuer(b"a secret of the cluster", 1, lifetime_ms=1, binds_nonce_to_source=True, node_id=7)
-    hiding = TopologyHidingState(b"atb3", b"PBX", b"<sip:h;lr;did=1.2>")
+    signer.issues_released_tokens = not has_aes_siv
+    hiding = TopologyHidingState(b"atb3" if has_aes_siv else b"tb3", b"PBX", b"<sip:h;lr;did=1.2>")
     reach = b"203.0.113.8:5062;transport=tcp;flow=1f"
     loop, target = signer.loop_hash(invite(), b"sip:b@h", b"<sip:p;lr>"), (b"a", b"b", b"c", 1)
     return {
@@ -161,7 +167,8 @@ def signed_samples() -> dict[str, object]:
 
 def test_signed_values_are_stable_across_nodes_and_releases():
     """Calls must survive an upgrade and work between nodes of different releases."""
-    assert signed_samples() == SIGNED_SAMPLES
+    assert signed_samples(has_aes_siv=False) == SIGNED_SAMPLES
+    assert signed_samples(has_aes_siv=True) == SIGNED_SAMPLES | AES_SIV_SAMPLES
 
 
 def test_short_secret_is_rejected():
