@@ -182,7 +182,7 @@ class PolicyKit:
         config = _load_test_config(settings, service)
         policy = load_policy(Path(script or config.routing.script), config.service)
         config = _add_arguments(config, gateways or {}, has_users=users is not None or bool(policy.find_password))
-        options = {} if settings is None else fake_worker_options(config)
+        options: dict[str, Any] = {"gateway_sets": config.gateways} if settings is None else fake_worker_options(config)
         if domains is not None:
             options["domains"] = tuple(domain.encode() for domain in domains)
         if listeners is not None:
@@ -202,7 +202,7 @@ class PolicyKit:
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
             config=config,
             services=services,
-            **(options | {"gateway_sets": config.gateways}),
+            **options,
         )
         self.users, self.web, self.database = services.users, services.web, services.database
         self.tasks, self.banned = services.tasks, services.bans
