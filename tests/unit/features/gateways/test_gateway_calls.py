@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import random
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, DialogProfiles, gateway_quota_key
+from proxy.dialog.profiles import COUNT_WHEN_QUOTA_IS_FULL, gateway_quota_key
 from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from sipherd.testing import fake_worker
@@ -206,7 +205,7 @@ def test_gateway_with_one_dead_address_works_via_the_other(tmp_path: Path) -> No
 )
 def test_call_waits_for_quota_unused_by_other_node(tmp_path, monkeypatch, north, others, granted_after_s, sent):
     """The nodes divide a gateway's call limit, and this node has used up its quota."""
-    monkeypatch.setattr(fake_worker, "DialogProfiles", partial(DialogProfiles, uses_gateway_quotas=True))
+    monkeypatch.setattr("workers.runtime.dialogs.gateway_quota_cluster_id", lambda _: 1)
     busy = {name: {"uri": "sip:192.0.2.49", "calls": 1} for name in ("off", "full")}
     kit = trunk(tmp_path, {**busy, "north": {"uri": "sip:192.0.2.50", "calls": 5}, **others})
     kit.gateway("off", enabled=False)
