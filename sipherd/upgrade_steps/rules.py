@@ -242,6 +242,10 @@ _CHANGES: Final = (
         ),
     ),
     Rule(
+        "hidden Call-IDs, tags and URIs will be 11 characters longer: check that no party limits their length",
+        lambda it: policy_uses.find_attribute(it, "hide_topology", "b2bua"),
+    ),
+    Rule(
         'the push gateway will also get the event "refresh": let it send a silent push for that, or ignore it',
         _at("push", "url"),
         lambda it: it.config.push.url,

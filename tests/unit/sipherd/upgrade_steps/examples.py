@@ -333,6 +333,13 @@ CALLS = [
         f'[media]{MARK}\nrtpengine = ["udp:127.0.0.1:2223"]',
         (MARK, "\nhandover = true"),
     ),
+    Example(
+        "Topology hiding or B2BUA mode",
+        "11 characters longer",
+        "[dialog]\nenabled = true",
+        ("request.hide_topology()", "pass"),
+        handler(f"request.hide_topology(){MARK}", "request.relay(request.lookup())"),
+    ),
     Example("A push gateway", "silent push", f'[push]\nurl = "http://a.test"{MARK}', ("http://a.test", "")),
     Example("Gateways or `cdr_tables`", "cdr.jsonl", f"[dialog]\n{MARKED_GATEWAY}", ("g]", 'g]\ncdr_file = ""')),
     Example("A single node that", "keep copies", f'[dialog]\ncdr_file = "cdr"{MARK}', (MARK, "\ncdr_copies = false")),
