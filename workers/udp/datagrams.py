@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.registrar.ping_batch import SOCKADDR_OFFSET, SOCKADDR_SIZE_OFFSET, PingBatch
+from proxy.registrar.ping_batch import PingBatch
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.udp.datagram_calls import DatagramCalls, EpollCalls, read_monotonic_s, read_wall_ns
 from workers.udp.loop_io import BatchSocket, Poller
 
 if not cython.compiled:
+    from proxy.registrar.ping_batch import SOCKADDR_OFFSET, SOCKADDR_SIZE_OFFSET
     from proxy.shm.little_endian import get_u16, get_u32
 
 if TYPE_CHECKING:
