@@ -64,6 +64,7 @@ class MinimalSite(Site):
         (directory / "sipherd.toml").write_text(needed + settings)
         (directory / "policy.py").write_text(policy)
         self.has_users, self.has_gateways = "auth.enabled" in needed, "gateways." in needed
+        self.has_public_numbers = self.has_users and "@sipherd.password_source" not in policy  # which stores none
         self.has_recorder, self.has_voicemail = RECORDER in needed, VOICEMAIL in needed
         self.is_edge_proxy = "protected_mode" in needed
         users = dict.fromkeys([f"{ANN}@example.com", f"{BOB}@example.com", f"{EVE}@example.net"], PASSWORD)

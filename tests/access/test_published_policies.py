@@ -96,7 +96,7 @@ def try_foreign_host(site: MinimalSite, intruder: Agent) -> Iterator[str]:
 
 
 def try_extension(site: MinimalSite) -> Iterator[str]:
-    if not site.has_users:
+    if not site.has_public_numbers:
         return
     site.kit.register(site.eve.aor, site.eve.contact)
     for number, callee in ((LANDLINE, site.carrier), ("112", site.carrier), (site.eve.aor, site.eve)):
