@@ -165,8 +165,10 @@ class Phone:
         self.send(wire.build_register(user, self.port, cseq, **options))
         name = (f"call-{user}", f"{cseq} REGISTER")
         is_response = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
-        response = self.receive_matching(is_response, timeout)
-        return response.status if response else 0
+        if (response := self.receive_matching(is_response, timeout)) is None:
+            return 0
+        self.seen_datagrams.remove(response.data)  # the caller may repeat the request, and get the same response
+        return response.status
 
     def build_invite(self, callee: str, headers: str = "", body: str = SAMPLE_AUDIO_SDP) -> str:
         """Build an INVITE with an SDP offer, without sending it."""
