@@ -18,10 +18,17 @@ _USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
 
 # malloc_trim(3) of glibc. Its argument is the number of free bytes to keep.
 release_free_memory: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)
+_set_malloc_option: Final[Callable[[int, int], int]] = getattr(ctypes.CDLL(None), "mallopt", max)
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
 
 
 def set_memory_limit(megabytes: int) -> None:
     """Limit this process's private memory (RLIMIT_DATA); shared files do not count."""
+    # By default, glibc takes large blocks from the heap once one was freed. One small block after them would then keep
+    # them counting against the limit, so a single request that asks for too much would end the process.
+    _set_malloc_option(_M_MMAP_THRESHOLD, _MIB // 2)
+    _set_malloc_option(_M_TRIM_THRESHOLD, 8 * _MIB)  # otherwise 128 KiB, once the other threshold is set
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
     limit_bytes = megabytes * _MIB
     soft = limit_bytes if hard == resource.RLIM_INFINITY else min(limit_bytes, hard)
