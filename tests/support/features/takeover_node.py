@@ -69,8 +69,9 @@ class Node(PolicyKit):
         self._replace_worker(pid=100)
 
     def _replace_worker(self, pid: int) -> None:
-        old = self.world.worker.features
+        old, gateways = self.world.worker.features, self._services.gateways
         self.world.start_worker()
+        self._services.gateways = gateways  # their states are in shared memory, which outlives a worker
         if not self._has_default_checks:  # so that a call needs no credentials unless it has X-Auth
             self.world.worker.features[DefaultChecks] = None
         for kind in (Gateways, Authentication):
