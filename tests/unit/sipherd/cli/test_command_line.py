@@ -412,7 +412,7 @@ def test_os_error_is_printed_as_readable_message(error, expected, capsys, monkey
     def load(path: Path) -> Any:
         raise error
 
-    monkeypatch.setattr("workers.settings.file.load_server_config", load)
+    monkeypatch.setattr("workers.settings.toml_file.read_config_text", load)
     assert run_cli(capsys, monkeypatch, "check", "-c", "s.toml") == (1, "", expected)
 
 
