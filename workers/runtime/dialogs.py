@@ -44,14 +44,14 @@ class DialogTables(NamedTuple):
 
     dialogs: DialogTable
     profiles: DialogProfileTable
-    subscriptions: LocationTable
+    subscriptions: LocationTable | None  # a tracker does not need it
     cluster_state: SharedClusterState | None
 
 
 def open_dialog_tables(process_context: ChildProcessContext) -> DialogTables | None:
     """Return the tables of dialog tracking for use by this process, or None if it is off."""
     tables = process_context.tables
-    if tables.dialogs is None or tables.dialog_profiles is None or tables.subscriptions is None:
+    if tables.dialogs is None or tables.dialog_profiles is None:
         return None
     tables.dialogs.slabs.preferred_free_list = process_context.process_table_row
     return DialogTables(tables.dialogs, tables.dialog_profiles, tables.subscriptions, tables.cluster_state)
@@ -79,12 +79,11 @@ def create_subscription_store(process_context: ChildProcessContext, clock: Hybri
 
     Call this only if dialog tracking is on, because the shared table does not exist otherwise.
     """
-    table = process_context.tables.subscriptions
+    return _build_subscription_store(process_context.config, process_context.tables.subscriptions, clock)
+
+
+def _build_subscription_store(config: Config, table: LocationTable | None, clock: HybridClock) -> Subscriptions:
     assert table is not None
-    return _build_subscription_store(process_context.config, table, clock)
-
-
-def _build_subscription_store(config: Config, table: LocationTable, clock: HybridClock) -> Subscriptions:
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
