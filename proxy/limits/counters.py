@@ -300,9 +300,7 @@ SHED_REGISTER_REFRESHES: Final = declare_counter("sipherd:shed_refreshes")
 SHED_AFTER_LONG_QUEUEING: Final = declare_counter("sipherd:shed_late")
 """New requests dropped because they were older than `[overload] stale_ms`, or their queue was nearly full."""
 SHED_BY_KERNEL_FILTER: Final = declare_counter("sipherd:shed_unread")
-"""REGISTERs and initial INVITEs dropped by the kernel's socket filter because of overload. While the filter is
-attached, this also counts what a full receive queue drops.
-"""
+"""REGISTER requests dropped by the kernel socket filter because of overload."""
 SHED_WITH_503: Final = declare_counter("sipherd:shed_answered")
 """New requests rejected with 503 because of overload."""
 OVERLOAD_EPISODES: Final = declare_counter("sipherd:overloads")

@@ -12,8 +12,7 @@ first. Messages of existing dialogs and transactions are never shed.
 
 While load is being shed, requests that have waited several times the target delay are shed before
 all others. They would be served late, and at the start of an overload they make up most of the
-queue. That stops once there is no time for a 503 to each: an old request that is dropped has been
-read in vain, and comes back as a retransmission.
+queue.
 
 A hash of the request's bytes selects which requests are shed. A retransmission is therefore treated
 like its original, and a dropped request is not admitted half a second later.
@@ -45,8 +44,6 @@ _CONTROLLER_UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller update
 # change of the shed fraction per second, for each second of excess delay
 _INTEGRAL_GAIN: Final = 12.5
 _PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
-# The kernel's filter follows a change late, and dropped requests return, so at full speed the controller oscillates.
-_CONTROLLER_SPEED_WITH_DROPS: Final = 0.5
 # shed fraction factor after an interval without a queue, as in PIE
 _SHED_DECAY_FACTOR_PER_INTERVAL: Final = 0.93
 _MAX_CONTROLLER_TIME_STEP_S: Final = 0.2  # cap on the elapsed time used in an update
@@ -134,18 +131,16 @@ class LoadShedder:
         self.is_message_too_old_to_serve = self.is_message_too_old_for_503 = False  # for the current message
         self.shed_if_received_before_ns = self.drop_if_received_before_ns = 0
         self.standing_queue_delay_s = 0.0
-        self.shed_request_count = 0.0  # recent ones, including those that the kernel has dropped
+        self.shed_request_count = 0  # since the last controller update
         self._min_queue_delay_s = _INFINITE_DELAY_S
         self._previous_min_queue_delay_s = 0.0
         self._shed_fraction_updated_at = 0.0
         if not cython.compiled:
             self.shed_thresholds_by_kind = [0] * REQUEST_KIND_COUNT
-            self.kernel_thresholds_by_kind = [0] * REQUEST_KIND_COUNT
-            self.request_counts_by_kind = [0.0] * REQUEST_KIND_COUNT
+            self.request_counts_by_kind = [0] * REQUEST_KIND_COUNT
             self.smoothed_load_by_kind = [0.0] * REQUEST_KIND_COUNT
         for kind in range(REQUEST_KIND_COUNT):
             self.shed_thresholds_by_kind[kind] = 0
-            self.kernel_thresholds_by_kind[kind] = 0
             self.request_counts_by_kind[kind] = 0
             self.smoothed_load_by_kind[kind] = 0.0
         self.apply_settings(rules)
@@ -184,9 +179,10 @@ class LoadShedder:
             now_ns - int(self.max_message_age_s * 1e9) if oldest_age_s > self.max_message_age_s else 0
         )
         self.shed_if_received_before_ns = self.drop_if_received_before_ns
-        max_age_s = _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s
-        if self.shed_fraction > 0 and not self.silent_drop_fraction and queue_delay_s > max_age_s:
-            self.shed_if_received_before_ns = now_ns - int(max_age_s * 1e9)
+        if self.shed_fraction > 0 and queue_delay_s > _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s:
+            self.shed_if_received_before_ns = now_ns - int(
+                _MAX_AGE_AS_MULTIPLE_OF_TARGET_DELAY * self.target_queue_delay_s * 1e9
+            )
 
     def drop_queued_requests(self, now_ns: int) -> None:
         """Drop all new requests of the current iteration without a response, to make room in a queue."""
@@ -212,9 +208,8 @@ class LoadShedder:
         elapsed = min(now - self._shed_fraction_updated_at, _MAX_CONTROLLER_TIME_STEP_S)
         delay = min(self._min_queue_delay_s, self._previous_min_queue_delay_s)
         if self.shed_fraction > 0 or delay > self.target_queue_delay_s:
-            speed = _CONTROLLER_SPEED_WITH_DROPS if self.silent_drop_fraction else 1.0
-            change = speed * speed * _INTEGRAL_GAIN * elapsed * (delay - self.target_queue_delay_s)
-            change += speed * _PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
+            change = _INTEGRAL_GAIN * elapsed * (delay - self.target_queue_delay_s)
+            change += _PROPORTIONAL_GAIN * (delay - self.standing_queue_delay_s)
             if delay <= 0 and self.standing_queue_delay_s <= 0:
                 self.shed_fraction *= _SHED_DECAY_FACTOR_PER_INTERVAL
             self.shed_fraction = min(max(self.shed_fraction + change, 0.0), 1.0)
@@ -227,13 +222,12 @@ class LoadShedder:
 
     def _update_drop_fraction(self, elapsed_s: float) -> None:
         """Compute the fraction of rejected requests that get no 503, to respect the maximum 503 rate."""
-        # Half of the count carries over, so that an interval without a sample does not remove the kernel's filter.
-        reject_budget = 2 * self.max_503s_per_s * elapsed_s
+        reject_budget = self.max_503s_per_s * elapsed_s
         drop_fraction = (
             1.0 - reject_budget / self.shed_request_count if self.shed_request_count > reject_budget else 0.0
         )
         self.silent_drop_fraction = (self.silent_drop_fraction + drop_fraction) / 2 if drop_fraction else 0.0
-        self.shed_request_count /= 2
+        self.shed_request_count = 0
 
     def _update_thresholds(self) -> None:
         """Decide what fraction of each class of requests, such as OPTIONS or INVITE, to shed.
@@ -270,22 +264,16 @@ class LoadShedder:
         """
         if request_kind <= 0 or request_kind >= _REQUEST_KIND_COUNT:
             return _VERDICT_ADMIT
-        high_bits = request_hash >> 16
-        # The requests above the kernel's threshold are a sample, from which the number of those below is estimated.
-        kernel_threshold = self.kernel_thresholds_by_kind[request_kind]
-        weight = 0.0
-        if high_bits >= kernel_threshold:
-            weight = _SHEDDING_HASH_RANGE / (_SHEDDING_HASH_RANGE - kernel_threshold)
-        self.request_counts_by_kind[request_kind] += weight
+        self.request_counts_by_kind[request_kind] += 1
         if self.is_message_too_old_for_503:
             return _VERDICT_DROP
+        high_bits = request_hash >> 16
         threshold = (
             _SHEDDING_HASH_RANGE if self.is_message_too_old_to_serve else self.shed_thresholds_by_kind[request_kind]
         )
         if high_bits >= threshold:
-            self.shed_request_count += max(weight - 1.0, 0.0)
             return _VERDICT_ADMIT
-        self.shed_request_count += weight
+        self.shed_request_count += 1
         return _VERDICT_DROP if high_bits < threshold * self.silent_drop_fraction else _VERDICT_REJECT
 
     def hash_threshold_for_shedding(self, request_kind: int) -> int:
@@ -296,8 +284,6 @@ class LoadShedder:
         """
         return self.shed_thresholds_by_kind[request_kind]
 
-    def set_kernel_thresholds(self, register_threshold: int, invite_threshold: int) -> None:
-        """Note the hashes below which the kernel drops REGISTERs and INVITEs. Both must let some requests pass."""
-        self.kernel_thresholds_by_kind[REQUEST_KIND_NEW_REGISTER] = register_threshold
-        self.kernel_thresholds_by_kind[REQUEST_KIND_REGISTER_REFRESH] = register_threshold
-        self.kernel_thresholds_by_kind[REQUEST_KIND_NEW_INVITE] = invite_threshold
+    def add_kernel_drops_to_shed_count(self, drop_count: int) -> None:
+        """Add the requests that the kernel's socket filter dropped to the count of shed requests."""
+        self.shed_request_count += drop_count

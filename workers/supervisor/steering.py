@@ -13,17 +13,18 @@ REGISTER and OPTIONS are not steered by Call-ID, because any worker can handle t
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.constants import FNV_OFFSET_BASIS, FNV_PRIME
 from proxy.shm.shards import SHARD_COUNT
 from workers.system import bpf
-from workers.system.bpf import InstructionOrLabel
 
 if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.supervisor.sockets import ReuseportSocketGroup
+
+_InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
 class BpfSearchLimits(NamedTuple):
@@ -64,7 +65,7 @@ def build_bpf_program_to_select_worker(
     """Build the BPF program that hashes a datagram's Call-ID and returns the index of the worker that owns the call."""
     if worker_count == 1:
         return [_BPF_LET_KERNEL_CHOOSE_SOCKET]  # only one worker to choose from
-    code: list[InstructionOrLabel] = [
+    code: list[_InstructionOrLabel] = [
         (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
         (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, _CALL_ID_SEARCH_START_OFFSET),
     ]
@@ -79,17 +80,17 @@ def build_bpf_program_to_select_worker(
         code += [*_bpf_search_call_id_header(search, search_bytes), *_bpf_check_call_id_header_name()]
     code += [_BPF_LET_KERNEL_CHOOSE_SOCKET, "hash", *_bpf_hash_call_id(search_limits.max_call_id_bytes)]
     code += [(bpf.OP_AND, 0, 0, SHARD_COUNT - 1), (bpf.OP_MODULO, 0, 0, worker_count)]
-    return bpf.resolve_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
+    return _resolve_bpf_jump_labels([*code, (bpf.OP_RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
-def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that search a datagram for a four-byte fragment of "Call-ID".
 
     They search `search_bytes` bytes from the position in the BPF index register. On a match, they
     leave its position in that register and continue at `label`, which is placed at their end.
     Without a match, the program ends and lets the kernel choose the socket.
     """
-    code: list[InstructionOrLabel] = []
+    code: list[_InstructionOrLabel] = []
     for block in range(search_bytes // _BYTES_SEARCHED_PER_LENGTH_CHECK):
         code += [(bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0), (bpf.OP_SUBTRACT_INDEX_REGISTER, 0, 0, 0)]
         # a load past the end makes the program return 0
@@ -104,7 +105,7 @@ def _bpf_search_call_id_header(label: str, search_bytes: int) -> list[Instructio
     return [*code, _BPF_LET_KERNEL_CHOOSE_SOCKET, label]
 
 
-def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
+def _bpf_advance_offset(byte_count: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that advance the read position (the index register) by `byte_count` bytes."""
     return [
         (bpf.OP_LOAD_IMMEDIATE, 0, 0, byte_count & 0xFFFF_FFFF),
@@ -113,14 +114,14 @@ def _bpf_advance_offset(byte_count: int) -> list[InstructionOrLabel]:
     ]
 
 
-def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
+def _bpf_check_call_id_header_name() -> list[_InstructionOrLabel]:
     """Return BPF instructions that check whether the search has really found the Call-ID header.
 
     The search matches only four bytes of the header name. These instructions move back to where the
     name would start and compare all of it. If it matches, they jump to the label "hash", where the
     header's value is hashed.
     """
-    code: list[InstructionOrLabel] = []
+    code: list[_InstructionOrLabel] = []
     for offset, word in enumerate(_CALL_ID_HEADER_AS_32_BIT_WORDS):
         skip_count = 5 * (len(_CALL_ID_HEADER_AS_32_BIT_WORDS) - offset - 1)
         code += [(bpf.OP_JUMP_IF_EQUAL, 0, 4, word), *_bpf_advance_offset(-offset), (bpf.OP_JUMP, 0, 0, skip_count)]
@@ -134,9 +135,9 @@ def _bpf_check_call_id_header_name() -> list[InstructionOrLabel]:
     return [*code, (bpf.OP_JUMP, 0, 0, "hash")]
 
 
-def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
+def _bpf_hash_call_id(max_bytes: int) -> list[_InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
-    code: list[InstructionOrLabel] = [
+    code: list[_InstructionOrLabel] = [
         (bpf.OP_STORE_INDEX_REGISTER, 0, 0, _BPF_SLOT_FOR_HEADER_OFFSET),
         (bpf.OP_SET_INDEX_REGISTER, 0, 0, FNV_OFFSET_BASIS),
     ]
@@ -161,6 +162,25 @@ def _bpf_hash_call_id(max_bytes: int) -> list[InstructionOrLabel]:
         "hashed",
         (bpf.OP_LOAD_IMMEDIATE, 0, 0, 0),
         (bpf.OP_ADD_INDEX_REGISTER, 0, 0, 0),
+    ]
+
+
+def _resolve_bpf_jump_labels(code: Sequence[_InstructionOrLabel]) -> list[bpf.Instruction]:
+    """Replace the jump labels in a BPF program with relative offsets, and return the plain instructions."""
+    label_offsets: dict[str, int] = {}
+    instructions: list[tuple[int, int | str, int, int | str]] = []
+    for line in code:
+        if isinstance(line, str):
+            label_offsets[line] = len(instructions)
+        else:
+            instructions.append(line)
+
+    def distance(target: int | str, index: int) -> int:
+        return label_offsets[target] - index - 1 if isinstance(target, str) else target
+
+    return [
+        (operation, distance(jump_true, index), jump_false, distance(operand, index))
+        for index, (operation, jump_true, jump_false, operand) in enumerate(instructions)
     ]
 
 

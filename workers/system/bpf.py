@@ -6,7 +6,6 @@ import socket
 import struct
 from array import array
 from collections.abc import Sequence
-from itertools import starmap
 from typing import Final
 
 # Not named by Python 3.11's socket module.
@@ -18,7 +17,6 @@ SO_ATTACH_REUSEPORT_CBPF: Final = 51  # program that picks a socket of the SO_RE
 OP_LOAD_PACKET_LENGTH: Final = 0x80
 OP_LOAD_PACKET_WORD: Final = 0x20  # four bytes of the packet
 OP_LOAD_PACKET_WORD_INDEXED: Final = 0x40
-OP_LOAD_PACKET_BYTE_INDEXED: Final = 0x50
 OP_LOAD_SCRATCH: Final = 0x60
 OP_LOAD_IMMEDIATE: Final = 0x00
 OP_STORE_SCRATCH: Final = 0x02
@@ -26,26 +24,21 @@ OP_SET_INDEX_REGISTER: Final = 0x01
 OP_LOAD_INDEX_REGISTER: Final = 0x61  # from a cell
 OP_STORE_INDEX_REGISTER: Final = 0x03
 OP_COPY_TO_INDEX_REGISTER: Final = 0x07
-OP_ADD: Final = 0x04
 OP_ADD_INDEX_REGISTER: Final = 0x0C
 OP_SUBTRACT_INDEX_REGISTER: Final = 0x1C
 OP_XOR_INDEX_REGISTER: Final = 0xAC
 OP_MULTIPLY: Final = 0x24
 OP_SHIFT_RIGHT: Final = 0x74
 OP_AND: Final = 0x54
-OP_OR: Final = 0x44
 OP_MODULO: Final = 0x94
 OP_JUMP: Final = 0x05
 OP_JUMP_IF_EQUAL: Final = 0x15
 OP_JUMP_IF_ABOVE: Final = 0x25
 OP_JUMP_IF_AT_LEAST: Final = 0x35
-OP_JUMP_IF_AT_LEAST_INDEX_REGISTER: Final = 0x3D
 OP_RETURN_CONSTANT: Final = 0x06
 OP_RETURN_ACCUMULATOR: Final = 0x16
 
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
-InstructionOrLabel = tuple[int, int | str, int | str, int | str] | str  # a jump may name a label
-_INSTRUCTION_STRUCT: Final = struct.Struct("HBBI")
 
 
 def bytes_to_bpf_word(text: bytes) -> int:
@@ -53,28 +46,9 @@ def bytes_to_bpf_word(text: bytes) -> int:
     return int.from_bytes(text, "big")
 
 
-def resolve_jump_labels(code: Sequence[InstructionOrLabel]) -> list[Instruction]:
-    """Replace the jump labels in a BPF program with relative offsets, and return the plain instructions."""
-    label_offsets: dict[str, int] = {}
-    instructions: list[tuple[int, int | str, int | str, int | str]] = []
-    for line in code:
-        if isinstance(line, str):
-            label_offsets[line] = len(instructions)
-        else:
-            instructions.append(line)
-
-    def distance(target: int | str, index: int) -> int:
-        return label_offsets[target] - index - 1 if isinstance(target, str) else target
-
-    return [
-        (operation, distance(jump_true, index), distance(jump_false, index), distance(operand, index))
-        for index, (operation, jump_true, jump_false, operand) in enumerate(instructions)
-    ]
-
-
 def attach_bpf_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
     """Attach a classic BPF program to a socket with the given socket option."""
-    packed = array("B", b"".join(starmap(_INSTRUCTION_STRUCT.pack, code)))
+    packed = array("B", b"".join(struct.pack("HBBI", *item) for item in code))
     address, _ = packed.buffer_info()
     set_socket_option(fd, option, struct.pack("HP", len(code), address))
 

@@ -216,7 +216,9 @@ class UdpWorker(WorkerServices):
         loop.once_per_second_tasks.append(
             OverloadLogger(shedder, loop.counters, process_context.log).log_overload_start_or_end
         )
-        socket_filter = LoadSheddingSocketFilter(self.worker_context, lambda: loop.sockets_being_read)
+        socket_filter = LoadSheddingSocketFilter(
+            shedder, lambda: loop.sockets_being_read, loop.counters, process_context.log
+        )
         loop.timeout_check_callbacks.append(socket_filter.update_filters)
         auth = self.worker_context.features.get(Authentication)
         if auth is not None and auth.challenge_watch is not None:

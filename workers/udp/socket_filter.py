@@ -1,38 +1,86 @@
-"""Has the kernel drop the REGISTERs and initial INVITEs that an overloaded worker would drop without a response.
+"""Drops excess REGISTERs in the kernel when there is no time even to reject them.
 
-Reading, parsing and discarding a request takes time that the worker lacks, and room in the queue that the messages of
-accepted calls need. shedding_program.py builds the filter, which needs no privileges.
+Reading and discarding a datagram costs a quarter as much as serving it. A worker that receives
+twice its capacity would spend a third of its time on discarding.
+
+The filter is an unprivileged classic BPF program. It hashes the same bytes as the worker's load
+shedder, so both drop exactly the same requests. It drops only REGISTER, which is never in a dialog
+and is recognizable by its first bytes.
 """
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
-from proxy.core.context import WorkerContext
 from proxy.limits.counters import SHED_BY_KERNEL_FILTER
-from proxy.limits.overload import REQUEST_KIND_NEW_INVITE, REQUEST_KIND_REGISTER_REFRESH, SHEDDING_HASH_RANGE
+from proxy.limits.overload import (
+    HASH_MULTIPLIER,
+    HASHED_MESSAGE_PREFIX_BYTES,
+    REQUEST_KIND_REGISTER_REFRESH,
+    LoadShedder,
+)
+from proxy.shm.process_table import Counters
 from workers.system import bpf
-from workers.udp.shedding_program import build_register_filter, build_request_filter
 
 if TYPE_CHECKING:
+    from workers.runtime.logs import Log
     from workers.udp.datagrams import DatagramSocket
 
+_ACCEPT_PACKET: Final = 0xFFFFFFFF
+_UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
+_REGISTER_METHOD_AS_32_BIT_WORDS: Final = tuple(map(bpf.bytes_to_bpf_word, (b"REGI", b"STER")))
 _FILTER_UPDATE_INTERVAL_S: Final = 0.1
-# A smaller share or change costs more than it saves. One step also always passes, as the load shedder's sample.
-_THRESHOLD_STEP: Final = SHEDDING_HASH_RANGE // 64
+# out of 65,536; below this the filter costs more than it saves
+_MIN_DROP_THRESHOLD_FOR_BPF_FILTER: Final = 1_024
 
 
-class DropThresholds(NamedTuple):
-    """The hashes below which the kernel drops each method; 0 drops none."""
+def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instruction]:
+    """Build a BPF socket filter that makes the kernel drop a share of REGISTERs during overload.
 
-    register: int = 0
-    invite: int = 0
+    The filter computes a 16-bit hash of the start of each REGISTER, seeded with `salt`. It drops
+    the request if the hash is less than `drop_threshold`. Other datagrams, and those too short to
+    hash, are accepted.
+    """
+    accept = (bpf.OP_RETURN_CONSTANT, 0, 0, _ACCEPT_PACKET)
+    code: list[bpf.Instruction] = [
+        (bpf.OP_LOAD_PACKET_LENGTH, 0, 0, 0),
+        (bpf.OP_JUMP_IF_AT_LEAST, 1, 0, _UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES),
+        accept,
+    ]
+    for index, part in enumerate(_REGISTER_METHOD_AS_32_BIT_WORDS):
+        code += [
+            (bpf.OP_LOAD_PACKET_WORD, 0, 0, _UDP_PAYLOAD_OFFSET + 4 * index),
+            (bpf.OP_JUMP_IF_EQUAL, 1, 0, part),
+            accept,
+        ]
+    code.append((bpf.OP_SET_INDEX_REGISTER, 0, 0, salt))
+    for offset in range(_UDP_PAYLOAD_OFFSET, _UDP_PAYLOAD_OFFSET + HASHED_MESSAGE_PREFIX_BYTES, 4):
+        code += [
+            (bpf.OP_LOAD_PACKET_WORD, 0, 0, offset),
+            (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_MULTIPLY, 0, 0, HASH_MULTIPLIER),
+            (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_SHIFT_RIGHT, 0, 0, 15),
+            (bpf.OP_XOR_INDEX_REGISTER, 0, 0, 0),
+            (bpf.OP_COPY_TO_INDEX_REGISTER, 0, 0, 0),
+        ]
+    code += [
+        (bpf.OP_SHIFT_RIGHT, 0, 0, 16),
+        (bpf.OP_JUMP_IF_AT_LEAST, 0, 1, drop_threshold),
+        accept,
+        (bpf.OP_RETURN_CONSTANT, 0, 0, 0),
+    ]
+    return code
 
 
 def attach_socket_filter(fd: int, code: Sequence[bpf.Instruction]) -> None:
-    """Replace a socket's BPF filter. The old one is removed first, because `net.core.optmem_max` may not allow two."""
+    """Replace a socket's BPF filter.
+
+    The old filter is removed first: each takes 11 KB, and Linux before 6.7 allows 20 KB of options
+    per socket.
+    """
     detach_socket_filter(fd)
     bpf.attach_bpf_program(fd, bpf.SO_ATTACH_FILTER, code)
 
@@ -47,72 +95,70 @@ def detach_socket_filter(fd: int) -> None:
 
 
 class LoadSheddingSocketFilter:
-    """Keeps the filters on the sockets that a worker reads in line with its load shedder.
+    """Makes the kernel drop excess REGISTERs during overload, before the worker has to read them.
 
-    Sockets outlive workers, and so do their filters. A worker therefore removes the filters of the sockets that it
-    takes over, and no longer changes those that it has handed over.
+    It keeps the BPF filters on the worker's sockets in line with the load shedder's current rate. A
+    draining worker no longer changes the filters of the sockets it has handed over.
     """
 
-    def __init__(self, worker: WorkerContext, list_sockets: Callable[[], Sequence[DatagramSocket]]) -> None:
-        self._worker = worker
-        self._load_shedder = worker.load_shedder
-        self._list_sockets = list_sockets
-        self._sockets: Sequence[DatagramSocket] = ()  # those whose filters have `_thresholds`
-        self._thresholds = DropThresholds()
-        self._can_drop_invites = True
+    def __init__(
+        self, shedder: LoadShedder, reading: Callable[[], Sequence[DatagramSocket]], counters: Counters, log: Log
+    ) -> None:
+        self._load_shedder = shedder
+        self._counters = counters
+        self._log = log
+        self._active_sockets_getter = reading
         self._updated_at = 0.0
+        self._drop_threshold = 0  # threshold of the attached filters
         self._last_drop_count = 0
+        self._unfiltered_sockets: Sequence[DatagramSocket] = ()  # sockets known to have no filter
+        self.remove_filters()
 
     def update_filters(self, now: float) -> None:
-        """Count the datagrams that the filters have dropped, and apply the load shedder's current shares."""
+        """Adjust the sockets' BPF filters so that the kernel drops the share of REGISTERs that
+        overload control currently requires. Also count the datagrams that the filters have dropped.
+        """
         if now < self._updated_at + _FILTER_UPDATE_INTERVAL_S:
             return
         self._updated_at = now
-        sockets, thresholds = self._list_sockets(), self._choose_thresholds()
-        if any(self._thresholds) and sockets is self._sockets:
-            previous, self._last_drop_count = self._last_drop_count, self._count_kernel_drops()
-            self._worker.counters.add(SHED_BY_KERNEL_FILTER, max(self._last_drop_count - previous, 0))  # it may wrap
-        if thresholds != self._thresholds or sockets is not self._sockets:
-            self._sockets, self._thresholds = sockets, thresholds
-            self._last_drop_count = self._count_kernel_drops()
-            self._replace_filters()
-            self._load_shedder.set_kernel_thresholds(*self._thresholds)
-
-    def _choose_thresholds(self) -> DropThresholds:
-        # The filter cannot tell a refresh from a new registration, which the worker sheds earlier.
-        register = self._round_threshold(REQUEST_KIND_REGISTER_REFRESH)
-        return DropThresholds(register, self._round_threshold(REQUEST_KIND_NEW_INVITE) if self._can_drop_invites else 0)
-
-    def _round_threshold(self, request_kind: int) -> int:
+        self._count_filtered_drops()
         shedder = self._load_shedder
-        threshold = int(shedder.hash_threshold_for_shedding(request_kind) * shedder.silent_drop_fraction)
-        return min(threshold - threshold % _THRESHOLD_STEP, SHEDDING_HASH_RANGE - _THRESHOLD_STEP)
+        drop_threshold = int(
+            shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction
+        )
+        if drop_threshold < _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
+            if self._drop_threshold or self._active_sockets_getter() is not self._unfiltered_sockets:
+                self.remove_filters()
+        elif abs(drop_threshold - self._drop_threshold) >= _MIN_DROP_THRESHOLD_FOR_BPF_FILTER:
+            self._attach_filters(drop_threshold)
 
-    def _replace_filters(self) -> None:
-        code = self._build_program()
+    def remove_filters(self) -> None:
+        """Remove the BPF filters that drop REGISTERs from this worker's sockets, including any that
+        an earlier worker left on them.
+        """
+        self._count_filtered_drops()
+        self._drop_threshold = 0
+        self._unfiltered_sockets = self._active_sockets_getter()
+        for unfiltered_socket in self._unfiltered_sockets:
+            detach_socket_filter(unfiltered_socket.fd)
+
+    def _attach_filters(self, drop_threshold: int) -> None:
+        if not self._drop_threshold:
+            self._last_drop_count = self._kernel_drop_total()
+        self._drop_threshold = drop_threshold
+        code = build_shedding_filter(self._load_shedder.hash_salt, drop_threshold)
         try:
-            for sock in self._sockets:
-                if code:
-                    attach_socket_filter(sock.fd, code)
-                else:
-                    detach_socket_filter(sock.fd)
-        except OSError as error:  # the worker then drops the requests itself, as time allows
-            if error.errno != errno.ENOMEM or not self._thresholds.invite:
-                self._worker.log.warning("cannot attach overload filter", reason=error)
-                return
-            self._worker.log.warning(
-                "overload filter cannot drop INVITEs", remedy="sysctl -w net.core.optmem_max=131072"
-            )
-            self._can_drop_invites = False
-            self._thresholds = self._choose_thresholds()
-            self._replace_filters()
+            for socket in self._active_sockets_getter():
+                attach_socket_filter(socket.fd, code)
+        except OSError as error:  # the worker then drops them itself, as time allows
+            self._log.warning("cannot attach overload filter", reason=error)
 
-    def _build_program(self) -> list[bpf.Instruction]:
-        """Return the filter for the current thresholds, which is empty if it would drop nothing."""
-        salt, (register, invite) = self._load_shedder.hash_salt, self._thresholds
-        if invite:
-            return build_request_filter(salt, register, invite)
-        return build_register_filter(salt, register) if register else []
+    def _count_filtered_drops(self) -> None:
+        if self._drop_threshold:
+            previous, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
+            dropped = max(self._last_drop_count - previous, 0)  # the worker may now read fewer sockets
+            self._load_shedder.add_kernel_drops_to_shed_count(dropped)
+            self._counters.add(SHED_BY_KERNEL_FILTER, dropped)
 
-    def _count_kernel_drops(self) -> int:
-        return sum(sock.kernel_drop_count() for sock in self._sockets)
+    def _kernel_drop_total(self) -> int:
+        return sum(socket.kernel_drop_count() for socket in self._active_sockets_getter())

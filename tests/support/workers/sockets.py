@@ -4,10 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
-import sys
-
-import pytest
 
 
 def is_open(fd: int) -> bool:
@@ -19,14 +15,6 @@ def free_port(host: str = "127.0.0.1") -> int:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.bind((host, 0))
         return int(probe.getsockname()[1])
-
-
-def run_in_network_namespace(script: str) -> None:
-    unshare = ["unshare", "--map-root-user", "--net", sys.executable, "-c", script]
-    done = subprocess.run(unshare, capture_output=True, text=True, check=False)
-    if "unshare" in done.stderr:
-        pytest.skip(f"no network namespaces here: {done.stderr}")
-    assert done.returncode == 0, done.stderr
 
 
 def message_with(call_id: str, name: str = "Call-ID: ", before: int = 0) -> bytes:

@@ -211,24 +211,19 @@ def test_rejection_responses_are_rate_limited():
     assert decisions.count(VERDICT_DROP) > 4_000
 
 
-@pytest.mark.parametrize("kernel_threshold", [16_384, 49_152])
-@pytest.mark.parametrize("is_filtered", [True, False], ids=["dropped", "missed by the filter"])
-def test_shares_do_not_depend_on_what_the_kernel_drops(kernel_threshold, is_filtered):
-    def compute_shares(threshold: int) -> list[float]:
-        load_shedder = shedder(max_503s_per_s=100.0)
-        load_shedder.shed_fraction = 0.7
-        for number in range(1, 20):
-            if number == 5:
-                load_shedder.set_kernel_thresholds(0, threshold)
-            for high_bits in range(0, 65_536, 256):
-                load_shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, high_bits << 16)
-                if number < 5 or high_bits >= threshold or not is_filtered:
-                    load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, high_bits << 16)
-            load_shedder.observe_queue_delay(0.005, 0.005, number * 0.1)
-        return [load_shedder.silent_drop_fraction, *map(load_shedder.hash_threshold_for_shedding, ORDER)]
-
-    assert 0.9 < compute_shares(0)[0] < 1
-    assert compute_shares(kernel_threshold) == pytest.approx(compute_shares(0), rel=0.001)
+def test_kernel_drops_count_as_shed_requests():
+    load_shedder = shedder(max_503s_per_s=100.0)
+    for number, silent in enumerate((0.45, 0.675, 0.7875), 1):  # converges to 90 of 100
+        load_shedder.add_kernel_drops_to_shed_count(30)
+        load_shedder.add_kernel_drops_to_shed_count(70)
+        load_shedder.observe_queue_delay(0.1, 0.1, number * 0.1)
+        assert load_shedder.silent_drop_fraction == pytest.approx(silent, abs=1e-4)
+    for now in (2.0, 3.0):
+        load_shedder.observe_queue_delay(0.0, 0.0, now)
+    assert load_shedder.silent_drop_fraction == 0, "at low load, every shed request gets a response again"
+    load_shedder.add_kernel_drops_to_shed_count(16)
+    load_shedder.observe_queue_delay(0.0, 0.0, 3.1)
+    assert load_shedder.silent_drop_fraction == pytest.approx(6 / 16 / 2)
 
 
 def test_under_pressure_the_oldest_requests_are_shed_first():
@@ -260,13 +255,6 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
     assert load_shedder.decide_admission(REQUEST_KIND_NEW_INVITE, 0) == VERDICT_ADMIT, (
         "the lowest hash value is admitted too"
     )
-
-
-def test_old_requests_are_served_while_there_is_no_time_for_rejections():
-    load_shedder = shedder()
-    load_shedder.shed_fraction = load_shedder.silent_drop_fraction = 0.5
-    load_shedder.update_max_queueing_age(0.2, 0.2, 10**12)
-    assert load_shedder.shed_if_received_before_ns == 0
 
 
 def test_a_long_pause_counts_as_a_short_one():

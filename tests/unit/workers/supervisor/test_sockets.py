@@ -1,10 +1,12 @@
-"""Tests for UDP socket groups, kernel steering by Call-ID, and stream sockets."""
+"""Tests for UDP socket groups, kernel steering by Call-ID, socket filters and stream sockets."""
 
 from __future__ import annotations
 
 import errno
 import os
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from errno import ENOMEM
@@ -16,12 +18,15 @@ import pytest
 
 from loadtests.machine.ports import find_free_port as free_tcp_port
 from proxy.constants import FIRST_STREAM_LISTENER_ID, TCP, WS
-from proxy.limits.counters import OVERLOAD_EPISODES
+from proxy.limits import measures
+from proxy.limits.counters import OVERLOAD_EPISODES, SHED_BY_KERNEL_FILTER
+from proxy.limits.overload import REQUEST_KIND_REGISTER_REFRESH, LoadShedder, OverloadRules, load_shedding_hash
+from proxy.shm.process_table import ProcessTable
 from proxy.shm.shards import SHARD_COUNT
 from proxy.sip.scanner import datagram_call_id_hash
 from sipherd.testing.fake_worker import RecordingLog
 from tests.support.workers.child_fixtures import without_root_privileges
-from tests.support.workers.sockets import free_port, message_with, run_in_network_namespace
+from tests.support.workers.sockets import free_port, message_with
 from workers.runtime.child import ChildProcessSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
@@ -54,6 +59,12 @@ from workers.system.stream_listeners import (
     open_stream_listeners,
 )
 from workers.udp.overload import OVERLOAD_ENDS_AFTER_NO_SHEDDING_S, OverloadLogger
+from workers.udp.socket_filter import (
+    LoadSheddingSocketFilter,
+    attach_socket_filter,
+    build_shedding_filter,
+    detach_socket_filter,
+)
 
 
 @pytest.fixture
@@ -356,6 +367,184 @@ def test_group_does_not_join_foreign_reuseport_socket():
         other.bind(("127.0.0.1", 0))
         with pytest.raises(SocketError, match="is already in use"):
             open_socket_group(Endpoint("127.0.0.1", other.getsockname()[1]), 2, 65_536, [])
+
+
+# -------------------------------------------------------------------------------------------------
+# Socket filters in a real kernel: they drop what the shedder would have dropped, nothing else.
+
+
+SALT = 0xC0FFEE42
+HALF = 32_768
+
+
+def request(method: bytes, number: int, size: int = 400) -> bytes:
+    head = b"%b sip:example.com SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK%d\r\n" % (method, number)
+    return head.ljust(size, b"x")
+
+
+@pytest.fixture
+def sock() -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+        sock.bind(("127.0.0.1", 0))
+        sock.setblocking(False)
+        yield sock
+
+
+def received_datagrams(sock: socket.socket, sent: list[bytes]) -> list[bytes]:
+    """Send the datagrams in `sent` and return those that arrive."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer:
+        for data in sent:
+            peer.sendto(data, sock.getsockname())
+    results = []
+    while True:
+        try:
+            results.append(sock.recv(65_536))
+        except BlockingIOError:
+            return results
+
+
+def test_filter_drops_same_requests_as_shedder(sock):
+    sent = [request(b"REGISTER", number, 256 + number % 200) for number in range(400)]
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, HALF))
+    results = received_datagrams(sock, sent)
+    assert results == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= HALF]
+    assert 100 < len(results) < 300
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    assert received_datagrams(sock, sent) == []
+    detach_socket_filter(sock.fileno())
+    detach_socket_filter(sock.fileno())
+    assert received_datagrams(sock, sent) == sent
+
+
+def test_filter_can_be_replaced_with_small_optmem_max():
+    """Debian 12 allows a socket 20,480 bytes of options: enough for one filter, not for two."""
+    script = f"""
+import socket
+from pathlib import Path
+from {attach_socket_filter.__module__} import attach_socket_filter, build_shedding_filter
+Path("/proc/sys/net/core/optmem_max").write_text("20480")
+with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as ours:
+    for below in range(3):
+        attach_socket_filter(ours.fileno(), build_shedding_filter({SALT}, below))
+"""
+    run_in_network_namespace(script)
+
+
+def run_in_network_namespace(script: str) -> None:
+    unshare = ["unshare", "--map-root-user", "--net", sys.executable, "-c", script]
+    done = subprocess.run(unshare, capture_output=True, text=True, check=False)
+    if "unshare" in done.stderr:
+        pytest.skip(f"no network namespaces here: {done.stderr}")
+    assert done.returncode == 0, done.stderr
+
+
+def test_filter_passes_everything_but_long_registers(sock):
+    methods = (b"INVITE", b"OPTIONS", b"BYE", b"ACK", b"CANCEL", b"REGIS", b"REGISTRY", b"register")
+    sent = [request(method, 1) for method in methods]
+    sent += [b"SIP/2.0 200 OK\r\n".ljust(400), b"", b"\r\n", b"R", b"\0" * 400]
+    sent += [request(b"REGISTER", number, 255) for number in range(20)]  # short ones
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    assert received_datagrams(sock, sent) == sent
+
+
+class DropCountingSocket:
+    """Fake worker socket whose drop count is set by the test."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.fd = sock.fileno()
+        self.dropped = 0
+
+    def kernel_drop_count(self) -> int:
+        return self.dropped
+
+
+@pytest.fixture
+def shedder() -> LoadShedder:
+    return LoadShedder(OverloadRules(max_503s_per_s=1.0), SALT)
+
+
+def overload(shedder: LoadShedder) -> None:
+    """Overload the shedder until it drops most REGISTER refreshes without a response."""
+    for number in range(100):
+        shedder.decide_admission(REQUEST_KIND_REGISTER_REFRESH, 0)
+        shedder.observe_queue_delay(1.0, 1.0, 1.0 + number * 0.05)
+    assert shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction > HALF
+
+
+def test_filters_are_attached_under_overload_and_removed_after(sock, shedder):
+    sent = [request(b"REGISTER", number) for number in range(50)]
+    # left behind by a killed worker
+    attach_socket_filter(sock.fileno(), build_shedding_filter(SALT, 65_536))
+    counting, reading = DropCountingSocket(sock), [[]]
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
+    log = RecordingLog()
+    early = LoadSheddingSocketFilter(shedder, lambda: reading[-1], counters, log)  # type: ignore[arg-type]
+    reading.append([counting])  # the worker serves from now on
+    early.update_filters(100.0)
+    assert received_datagrams(sock, sent) == sent
+    counting.dropped = 7  # earlier drops
+    overload(shedder)
+    early.update_filters(100.05)  # too soon
+    assert received_datagrams(sock, sent) == sent
+    early.update_filters(100.2)
+    below = int(shedder.hash_threshold_for_shedding(REQUEST_KIND_REGISTER_REFRESH) * shedder.silent_drop_fraction)
+    assert received_datagrams(sock, sent) == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= below]
+    counting.dropped += 50
+    early.update_filters(100.3)
+    assert counters.get(SHED_BY_KERNEL_FILTER) == shedder.shed_request_count == 50
+    counting.dropped += 5
+    early.remove_filters()
+    assert received_datagrams(sock, sent) == sent
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 55
+    counting.dropped += 5  # not filter drops: the buffer was full
+    early.remove_filters()
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 55
+    counting.fd = os.eventfd(0)  # a descriptor that accepts no filter
+    early.update_filters(101.0), os.close(counting.fd)
+    assert [(event[1], [*event[2]]) for event in log.events] == [("cannot attach overload filter", ["reason"])]
+
+
+def test_filters_follow_easing_overload_and_count_drops_of_all_sockets(sock):
+    sent, shedder = [request(b"REGISTER", number) for number in range(50)], SimpleNamespace()
+    (shedder.hash_salt, shedder.hash_threshold_for_shedding, shedder.add_kernel_drops_to_shed_count) = (
+        SALT,
+        lambda kind: 65_536,
+        int,
+    )
+    counters, reading = (ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0), [])
+    early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
+    reading += [DropCountingSocket(sock), DropCountingSocket(sock)]
+    for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.5)):
+        early.update_filters(now)
+        for counting in reading:
+            counting.dropped += 3
+    assert received_datagrams(sock, sent) == [data for data in sent if load_shedding_hash(data, SALT) >> 16 >= 32_768]
+    reading.clear()  # other workers read them now
+    early.update_filters(3.0)
+    assert counters.get(SHED_BY_KERNEL_FILTER) == 6
+
+
+def test_every_socket_gets_filter_and_loses_it_after_overload(sock):
+    sent, results = [request(b"REGISTER", 1)], []
+    shedder: Any = SimpleNamespace(
+        hash_salt=SALT, hash_threshold_for_shedding=lambda kind: 65_536, add_kernel_drops_to_shed_count=int
+    )
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as first:
+        reading: Any = [DropCountingSocket(first), DropCountingSocket(sock)]
+        early = LoadSheddingSocketFilter(shedder, lambda: reading, counters, RecordingLog())  # type: ignore[arg-type]
+        for now, shedder.silent_drop_fraction in ((1.0, 1.0), (2.0, 0.0)):
+            early.update_filters(now)
+            results.append(received_datagrams(sock, sent))
+    assert results == [[], sent]
+
+
+def test_socket_filter_does_not_close_descriptors(sock, shedder):
+    counters = ProcessTable.create(None, 1, measures.SHM_COLUMNS_FOR_ALL_METRICS).counters(0)
+    early = LoadSheddingSocketFilter(shedder, lambda: [DropCountingSocket(sock)], counters, RecordingLog())  # type: ignore
+    del early
+    assert os.fstat(sock.fileno())
 
 
 def test_reload_creates_configured_sockets_and_releases_unused_ones():

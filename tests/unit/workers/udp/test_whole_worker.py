@@ -51,9 +51,8 @@ from workers.tables.streams import StreamListenersAndQueues
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.lifecycle import SHUTDOWN_RESPONSE_WAIT_S
 from workers.udp.process import run
-from workers.udp.shedding_program import build_register_filter
 from workers.udp.shutdown import wrap_policy_to_reject_new_requests
-from workers.udp.socket_filter import attach_socket_filter
+from workers.udp.socket_filter import attach_socket_filter, build_shedding_filter
 
 BYE = (
     b"BYE sip:a@example.com SIP/2.0\r\nVia: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bKbye;rport\r\n"
@@ -321,7 +320,7 @@ def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(harness)
     worker.periodic_tasks = SimpleNamespace(run_due_jobs=lambda: done.append("work"))
     worker.memory_trimmer = SimpleNamespace(record_transaction_count=done.append)
     # left by a killed worker
-    attach_socket_filter(harness.context.sockets[0][0], build_register_filter(1, 65_536))
+    attach_socket_filter(harness.context.sockets[0][0], build_shedding_filter(1, 65_536))
     harness.command(WorkerCommand.SERVE)
     worker.transaction_layer.create_server_transaction(invite(), SOMEWHERE, 0, TransactionUser())
     worker.loop.run_iteration()
