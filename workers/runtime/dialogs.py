@@ -70,7 +70,7 @@ def _build_dialog_tracker(
 ) -> DialogTracker:
     uses_quotas = gateway_quota_cluster_id(config) > 0
     profiles = DialogProfiles(tables.profiles, config.dialog.profiles, config.dialog.profiles_no_value, uses_quotas)
-    rules = _build_rules(config)
+    rules = dialog_tracking_settings_from_config(config)
     return DialogTracker(DialogStore(tables.dialogs, profiles, rules, clock, counters, tables.cluster_state))
 
 
@@ -87,12 +87,8 @@ def _build_subscription_store(config: Config, table: LocationTable | None, clock
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
-def dialog_tracking_settings_from_config(process_context: ChildProcessContext) -> DialogTrackingSettings:
-    """Build the `DialogTrackingSettings` from the configuration of this process."""
-    return _build_rules(process_context.config)
-
-
-def _build_rules(config: Config) -> DialogTrackingSettings:
+def dialog_tracking_settings_from_config(config: Config) -> DialogTrackingSettings:
+    """Build the `DialogTrackingSettings` from a node's configuration."""
     nodes = config.is_data_kind_replicated("dialogs"), config.cluster.anycast
     return build_dialog_tracking_settings(config.dialog, config.node.id, config.limits.timer_c_seconds, *nodes)
 

@@ -83,7 +83,7 @@ class DialogMaintenance:
 
         Return the function that applies them.
         """
-        rules = dialog_tracking_settings_from_config(process_context)
+        rules = dialog_tracking_settings_from_config(process_context.config)
 
         def commit() -> None:
             if self._dialog_tracker is not None:

@@ -168,14 +168,14 @@ def test_dialog_settings_reach_dialog_table(config, context):
 def test_dialog_setup_timeout_follows_timer_c(config, context):
     config = with_setting(config, "dialog", "sharing_tag", "vip")
     context.config = with_setting(config, "limits", "timer_c_seconds", 1_000)
-    rules = dialog_tracking_settings_from_config(context)
+    rules = dialog_tracking_settings_from_config(context.config)
     assert build_dialog_tracking_settings(config.dialog, 7, 180, replicated=True).replicated
     assert (rules.setup_timeout_s, rules.default_sharing_tag, rules.is_anycast_cluster) == (1_120, b"vip", False)
     cluster = config.cluster.model_copy(update={"anycast": True})
     context.config = config.model_copy(update={"cluster": cluster})
     assert (
-        dialog_tracking_settings_from_config(context).is_anycast_cluster,
-        dialog_tracking_settings_from_config(context).replicated,
+        dialog_tracking_settings_from_config(context.config).is_anycast_cluster,
+        dialog_tracking_settings_from_config(context.config).replicated,
     ) == (True, False)
 
 
@@ -466,7 +466,7 @@ def test_anycast_nodes_identify_themselves(config, context):
         worker: Any = SimpleNamespace(internal_message_handlers={}, dialog_tracker=None)
         nonces, calls = (
             create_nonce_issuer(context, context.config.auth),
-            dialog_tracking_settings_from_config(context),
+            dialog_tracking_settings_from_config(context.config),
         )
         worker.server_identity = build_server_identity(context)
         in_via = b";node=7;" in worker.server_identity.via_prefixes[0]
