@@ -58,7 +58,7 @@ PROVIDERS_PAGES = {"/phones", "/carriers", "/carriers/{name}", "/costs", "/call/
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """A node with something in each list, and with markup wherever the network or a customer can write."""
-    with console_site(tmp_path_factory.mktemp("console"), "[dialog]\noptions_ping_interval = 3600\n") as site:
+    with console_site(tmp_path_factory.mktemp("console")) as site:
         for user in (RESIDENT, RECEPTION, RIVAL):
             assert site.register(user, headers=f"User-Agent: {MARKUP}\r\n") == 200
         phones, put = site.phones, site.api.request_and_assert_status

@@ -21,7 +21,7 @@ from workers.control.health import HealthStatus, check_health
 
 
 def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
-    server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60"), "sip").start()
+    server = make_server(SETTINGS, "sip").start()
     wait_for_health(server, HealthStatus.SERVING, "serving")
     worker, all_pids = server.workers()[1], [server.pid, *server.children().values()]
     table = WorkerTable.from_shared_memory(Arena.open_shared(str(server.runtime_dir / "workers.table")))

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.compiled
 
 
 def test_looping_policy_hangs_only_one_worker(make_server: ServerFactory) -> None:
-    settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 3")
+    settings = SETTINGS.replace("hang_seconds = 120", "hang_seconds = 3")
     server = make_server(settings, "sip", POLICY).start()
     before = server.workers()
     with ExitStack() as stack:
@@ -109,7 +109,7 @@ async def route(request):
 
 
 def test_slow_policy_is_logged_with_its_stack(make_server: ServerFactory, tmp_path: Path) -> None:
-    settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nslow_seconds = 0.5")
+    settings = SETTINGS.replace("hang_seconds = 120", "hang_seconds = 30\nslow_seconds = 0.5")
     enough = tmp_path / "enough"
     server = make_server(settings, "sip", RUNAWAY_POLICY.replace("ENOUGH", str(enough))).start()
     before = server.workers()
@@ -123,7 +123,7 @@ def test_slow_policy_is_logged_with_its_stack(make_server: ServerFactory, tmp_pa
 
 
 def test_policy_out_of_memory_fails_only_its_request_unless_it_has_leaked(make_server: ServerFactory) -> None:
-    settings = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 30\nmemory_mb = 256")
+    settings = SETTINGS.replace("hang_seconds = 120", "hang_seconds = 30\nmemory_mb = 256")
     server = make_server(settings, "sip", RUNAWAY_POLICY).start()
     before = server.workers()
     with OptionsPhone(server) as phone:

@@ -78,7 +78,7 @@ def test_ready_reloading_and_stopping_are_notified(make_server, manager):
 
 
 def test_watchdog_is_notified_only_while_all_processes_run(make_server, manager):
-    server = make_server(SETTINGS.replace("hang_seconds = 10", "hang_seconds = 60")).launch()
+    server = make_server().launch()
     wait_for(lambda: manager.has_received("WATCHDOG=1"))
     os.kill(server.workers()[0], signal.SIGSTOP)
     # Notifications from before the stop may still arrive; after that there are none.

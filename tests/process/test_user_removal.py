@@ -15,7 +15,6 @@ import pytest
 
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
-from tests.process import cluster_harness
 from tests.process.cluster_harness import Pair, clusterer, has_binding, peer_of, start_both
 from tests.support.servers.process_harness import SOURCES, Server, frozen, wait_for
 from tests.support.servers.subscribers import add_user, remove_user
@@ -171,10 +170,7 @@ def test_suspension_reaches_a_peer_with_its_own_database(pair, tmp_path):
     assert attempts(other) == (403, 403)
 
 
-def test_unreachable_node_gets_the_removal_when_it_returns(pair, shared_url, monkeypatch):
-    # On a busy machine, the supervisor would replace the frozen processes before the command ends.
-    settings = cluster_harness.SETTINGS.replace("hang_seconds = 10", "hang_seconds = 120")
-    monkeypatch.setattr(cluster_harness, "SETTINGS", settings)
+def test_unreachable_node_gets_the_removal_when_it_returns(pair, shared_url):
     one, other = start_cluster(pair, [shared_url] * 2)
     with frozen(other.children()["storage"]):  # a standby's storage process also notices the missing row
         with frozen(clusterer(other)):

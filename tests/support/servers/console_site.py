@@ -58,6 +58,8 @@ urls = ["sqlite:///{database}"]
 [service]
 country = "US"
 numbers = ["+1312555"]
+[dialog]
+options_ping_interval = 3600  # the phones respond only when a test tells them to
 [gateways.carriers]
 probe = 0
 [gateways.carriers.members]
@@ -255,14 +257,14 @@ class ConsoleSite:
 
 
 @contextmanager
-def console_site(directory: Path, settings: str = "") -> Iterator[ConsoleSite]:
+def console_site(directory: Path) -> Iterator[ConsoleSite]:
     """Yield a started node with the `TENANTS` and `USERS`, and assert at the end that no request has hit a bug."""
     with ExitStack() as stack:
         stack.enter_context(forked_starts())
         sip_port, http_port = find_free_port(), find_free_port()
         carrier = stack.enter_context(Phone("+12025550177", ("127.0.0.1", sip_port), "127.0.0.50"))
         carrier.aor = "sip:+12025550177@carrier.example"
-        settings = build_settings(http_port, carrier.address, directory / "users.db") + settings
+        settings = build_settings(http_port, carrier.address, directory / "users.db")
         server = Sipherd(directory, sip_port, udp_worker_count=1, settings=settings)
         server.run_command("db", "create", "-c", str(server.config_path)).check_returncode()
         stack.enter_context(server)

@@ -104,7 +104,8 @@ def ask_pid(client: socket.socket, command: bytes = b"pid") -> int:
     return int(client.recv(100))
 
 
-# Load shedding is off; otherwise a request that waits half a second on a busy machine is dropped.
+# Load shedding is off; otherwise a request that waits half a second on a busy machine is dropped. Hang detection is
+# slow, so that the supervisor does not replace a process that a test has frozen.
 SETTINGS = """
 [node]
 runtime_dir = "var"
@@ -113,7 +114,7 @@ udp = ["127.0.0.1:PORT"]
 receive_buffer = 65536
 [workers]
 udp = 3
-hang_seconds = 10
+hang_seconds = 120
 drain_seconds = 5
 grace_seconds = 5
 inbox_bytes = 262144
@@ -123,7 +124,7 @@ capacity = 1000
 level = "debug"
 """
 # Short timeouts, for tests in which a worker hangs or ignores the request to stop.
-SHORT_TIMEOUT_SETTINGS = SETTINGS.replace("hang_seconds = 10", "hang_seconds = 1").replace(
+SHORT_TIMEOUT_SETTINGS = SETTINGS.replace("hang_seconds = 120", "hang_seconds = 1").replace(
     "grace_seconds = 5", "grace_seconds = 1"
 )
 
