@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from loadtests.speed.interfaces.catalog import CASES_BY_INTERFACE
 from tests.support.servers.load_runs import run
 
 pytestmark = pytest.mark.ours
@@ -98,7 +99,8 @@ def test_double_overload_drops_no_established_call():
     assert report["shed"]["answered"] > 0
 
 
-def test_every_case_of_the_interfaces_benchmark_gets_its_result():
-    report = run("speed.interfaces", "--sizes", 1_500, "--rounds", 1, "--quiet-s", 0.05)
+@pytest.mark.parametrize("interface", CASES_BY_INTERFACE)
+def test_every_case_of_the_interfaces_benchmark_gets_its_result(interface):
+    report = run("speed.interfaces", "--interfaces", interface, "--sizes", 1_500, "--rounds", 1, "--quiet-s", 0.05)
     assert report["failures"] == []
-    assert report["rows"]["pair: an empty peer joins"]["1500"]["cpu_ms"] > 0
+    assert len(report["rows"]) > 5
