@@ -49,17 +49,24 @@ class FakeGateways:
     ) -> None:
         self._fake_worker = fake_worker
         self._gateway_state_table = without_descriptor(GatewayTable.create(None, MAX_GATEWAYS))
-        validated = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
-        source = GatewayDefinitionSource(Path(), self._gateway_state_table)
-        source.reload_if_changed(validated)
-        gateways = build_gateways(source, self._gateway_state_table, lambda: 0.0)
-        gateways.configure_sets(validated)
-        fake_worker.worker.features[Gateways] = gateways
-        treat_advertised_hosts_as_local(fake_worker.worker, source.gateway_sets)
-        if routes:
-            gateways.dynamic_router = _build_fake_router(gateways, routes)
-        sync_gateway_disabled_flags(source, self._gateway_state_table, None)
-        GatewayAddresses(fake_worker.worker).refresh_addresses()
+        self._rate_tables: dict[str, RateTable] = {}
+        self._sets = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
+        self._routes = routes
+        self._source = GatewayDefinitionSource(Path(), self._gateway_state_table)
+        self._source.reload_if_changed(self._sets)
+        self.install()
+        sync_gateway_disabled_flags(self._source, self._gateway_state_table, None)
+
+    def install(self) -> None:
+        """Give the gateways to the present worker. Their states and rates outlive a worker, as shared memory does."""
+        worker = self._fake_worker.worker
+        gateways = worker.features[Gateways] = build_gateways(self._source, self._gateway_state_table, lambda: 0.0)
+        gateways.configure_sets(self._sets)
+        gateways.rate_tables = self._rate_tables
+        treat_advertised_hosts_as_local(worker, self._source.gateway_sets)
+        if self._routes:
+            gateways.dynamic_router = _build_fake_router(gateways, self._routes)
+        GatewayAddresses(worker).refresh_addresses()
 
     def set_gateway_state(self, name: str, up: bool | None, enabled: bool | None, calls: int | None) -> None:
         """Set a gateway's up state, enabled flag and call count; None leaves a value unchanged."""
@@ -88,7 +95,7 @@ class FakeGateways:
             )
             for prefix, price in prices.items()
         ]
-        gateways.rate_tables[name] = without_descriptor(RateTable.create(None, Deck.from_rows(sorted(rows))))
+        self._rate_tables[name] = without_descriptor(RateTable.create(None, Deck.from_rows(sorted(rows))))
 
     def _set_call_count(self, name: str, calls: int) -> None:
         self._fake_worker.worker.features[Gateways].active_call_estimates.clear()

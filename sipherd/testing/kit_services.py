@@ -229,4 +229,7 @@ class KitServices(FakeServices):
 
     def connect_gateways(self) -> None:
         """Install the gateways and routes."""
-        self.gateways = FakeGateways(self.world, self._config.gateways, self._routes)
+        if hasattr(self, "gateways"):  # the worker has been replaced
+            self.gateways.install()
+        else:
+            self.gateways: FakeGateways = FakeGateways(self.world, self._config.gateways, self._routes)

@@ -13,7 +13,6 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.directory import UserDirectory
 from proxy.features.dialog_tracking.failover.takeover import CallSetupFailover
 from proxy.features.dialog_tracking.failover.virtual_ip import VirtualIpWatcher
-from proxy.features.gateways.failover import Gateways
 from proxy.shm.shared_cluster_state import SharedClusterState
 from sipherd.testing.fake_worker import Sent, address
 from sipherd.testing.policy_kit import PolicyKit
@@ -69,14 +68,11 @@ class Node(PolicyKit):
         self._replace_worker(pid=100)
 
     def _replace_worker(self, pid: int) -> None:
-        old, gateways = self.world.worker.features, self._services.gateways
+        old = self.world.worker.features
         self.world.start_worker()
-        self._services.gateways = gateways  # their states are in shared memory, which outlives a worker
         if not self._has_default_checks:  # so that a call needs no credentials unless it has X-Auth
             self.world.worker.features[DefaultChecks] = None
-        for kind in (Gateways, Authentication):
-            self.world.worker.features[kind] = old[kind]
-        for kind in (UserDirectory, SettingsReader):
+        for kind in (Authentication, UserDirectory, SettingsReader):
             if kind in old:
                 self.world.worker.features[kind] = old[kind]
         core = self.world.core
