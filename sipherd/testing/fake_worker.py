@@ -35,7 +35,7 @@ from proxy.transaction.states import TransactionEvent
 from sipherd.testing.tables import without_descriptor
 from workers.policy.policy_script import RoutingScript
 from workers.runtime.assembly import WorkerAssembly, WorkerResources, WorkerServices
-from workers.runtime.dialogs import DialogTables
+from workers.runtime.dialogs import DialogTables, WorkerDialogTables
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
@@ -223,7 +223,8 @@ class FakeWorker:
         select_listeners = self._listeners_for if len(self.listeners) > 1 else None
         dialog_tables = None
         if self.dialogs is not None:
-            dialog_tables = DialogTables(self.dialog_table, self.profile_table, self.subscription_table, self.cluster)
+            tracking_tables = DialogTables(self.dialog_table, self.profile_table, self.cluster)
+            dialog_tables = WorkerDialogTables(tracking_tables, self.subscription_table)
         return WorkerResources(
             secret=SIGNING_SECRET,
             pid=os.getpid(),

@@ -25,7 +25,7 @@ from proxy.shm.script_records import SharedKeyValueStore
 from proxy.transaction.layer import TransactionLayer
 from proxy.transaction.timers import TimerConfig
 from workers.policy.policy_script import RoutingScript
-from workers.runtime.dialogs import DialogTables, install_dialog_features
+from workers.runtime.dialogs import WorkerDialogTables, install_dialog_features
 from workers.runtime.features import (
     FeatureResources,
     install_fixed_features,
@@ -49,7 +49,7 @@ class WorkerResources:
     log: EventLog
     resolve: NextHopResolver
     location: LocationTable
-    dialog_tables: DialogTables | None  # None: dialog tracking is off
+    dialog_tables: WorkerDialogTables | None  # None: dialog tracking is off
     stored_requests: LocationTable | None  # None: no request is stored
     rate_limits: RateLimitTable
     script_tables: Mapping[str, SharedKeyValueStore]

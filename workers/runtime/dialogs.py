@@ -44,22 +44,33 @@ class DialogTables(NamedTuple):
 
     dialogs: DialogTable
     profiles: DialogProfileTable
-    subscriptions: LocationTable | None  # a tracker does not need it
     cluster_state: SharedClusterState | None
 
 
-def open_dialog_tables(process_context: ChildProcessContext) -> DialogTables | None:
-    """Return the tables of dialog tracking for use by this process, or None if it is off."""
+class WorkerDialogTables(NamedTuple):
+    """The shared tables of dialog tracking and of the features that build on it."""
+
+    tracking: DialogTables
+    subscriptions: LocationTable
+
+
+def open_worker_dialog_tables(process_context: ChildProcessContext) -> WorkerDialogTables | None:
+    """Return the tables for `install_dialog_features`, or None if dialog tracking is off."""
+    tracking, subscriptions = _open_dialog_tables(process_context), process_context.tables.subscriptions
+    return None if tracking is None or subscriptions is None else WorkerDialogTables(tracking, subscriptions)
+
+
+def _open_dialog_tables(process_context: ChildProcessContext) -> DialogTables | None:
     tables = process_context.tables
     if tables.dialogs is None or tables.dialog_profiles is None:
         return None
     tables.dialogs.slabs.preferred_free_list = process_context.process_table_row
-    return DialogTables(tables.dialogs, tables.dialog_profiles, tables.subscriptions, tables.cluster_state)
+    return DialogTables(tables.dialogs, tables.dialog_profiles, tables.cluster_state)
 
 
 def create_dialog_tracker(process_context: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
     """Create the dialog tracker for a process, or return None if dialog tracking is off."""
-    if (tables := open_dialog_tables(process_context)) is None:
+    if (tables := _open_dialog_tables(process_context)) is None:
         return None
     counters = process_context.tables.process_table.counters(process_context.process_table_row)
     return _build_dialog_tracker(process_context.config, tables, clock, counters)
@@ -79,11 +90,11 @@ def create_subscription_store(process_context: ChildProcessContext, clock: Hybri
 
     Call this only if dialog tracking is on, because the shared table does not exist otherwise.
     """
+    assert process_context.tables.subscriptions is not None
     return _build_subscription_store(process_context.config, process_context.tables.subscriptions, clock)
 
 
-def _build_subscription_store(config: Config, table: LocationTable | None, clock: HybridClock) -> Subscriptions:
-    assert table is not None
+def _build_subscription_store(config: Config, table: LocationTable, clock: HybridClock) -> Subscriptions:
     return Subscriptions(table, clock, config.node.id, config.dialog.sharing_tag.encode())
 
 
@@ -143,10 +154,10 @@ class DialogStateLogger:
         )
 
 
-def install_dialog_features(worker: WorkerContext, config: Config, tables: DialogTables) -> None:
+def install_dialog_features(worker: WorkerContext, config: Config, tables: WorkerDialogTables) -> None:
     """Install dialog tracking, the features that build on it, and their internal message handlers."""
     clock = worker.record_version_clock
-    tracker = _build_dialog_tracker(config, tables, clock, worker.counters)
+    tracker = _build_dialog_tracker(config, tables.tracking, clock, worker.counters)
     subscriptions = tracker.subscriptions = _build_subscription_store(config, tables.subscriptions, clock)
     set_dialog_tracker(worker, tracker)
     bridges = enable_bridging(worker, tracker)

@@ -50,7 +50,7 @@ from proxy.storage.rejected_writes import RejectedWritesCache
 from workers.policy.policy_script import RoutingScript, run_script
 from workers.runtime.assembly import WorkerAssembly, WorkerResources, WorkerServices
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.dialogs import DialogStateLogger, open_dialog_tables
+from workers.runtime.dialogs import DialogStateLogger, open_worker_dialog_tables
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.mailbox import IpcMailbox
 from workers.runtime.storage_client import StorageClient, wait_for_storage_ready
@@ -162,7 +162,7 @@ class UdpWorker(WorkerServices):
             log=context.log,
             resolve=self.resolver.resolve,
             location=_select_location_table(context),
-            dialog_tables=open_dialog_tables(context),
+            dialog_tables=open_worker_dialog_tables(context),
             stored_requests=context.tables.requests_awaiting_phones,
             rate_limits=context.tables.rate_limits,
             script_tables=context.tables.script_tables,
