@@ -16,9 +16,10 @@ MIN_PEAK_TRANSACTIONS_FOR_TRIM: Final = 5_000  # transactions, about 2 kB each
 # a flood is over when usage drops below a quarter of the peak
 _USAGE_DROP_FACTOR_TRIGGERING_TRIM: Final = 4
 
-# malloc_trim(3) of glibc. Its argument is the number of free bytes to keep.
-release_free_memory: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", int)
-_set_malloc_option: Final[Callable[[int, int], int]] = getattr(ctypes.CDLL(None), "mallopt", max)
+_LIBC: Final = ctypes.CDLL(None)
+# These two functions exist only in glibc. The argument of malloc_trim(3) is the number of free bytes to keep.
+release_free_memory: Final[Callable[[int], int]] = getattr(_LIBC, "malloc_trim", lambda _pad: 0)
+_set_malloc_option: Final[Callable[[int, int], int]] = getattr(_LIBC, "mallopt", lambda _option, _value: 0)
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 
