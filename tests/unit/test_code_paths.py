@@ -17,9 +17,7 @@ from tests.support.workers.child_fixtures import context, lines, log  # noqa: F4
 from tests.support.workers.reload_supervisor import NEW, NEW_CODE
 from tests.support.workers.reload_supervisor import World as Supervisor
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateway_reloads import (
-    GatewayReload,
-)
+from workers.runtime.gateway_reloads import GatewayReload
 from workers.runtime.gateways import GatewayDefinitionSource, build_gateways
 from workers.runtime.revision import ConfigRevision
 from workers.settings.sections import Config

@@ -15,6 +15,14 @@ MAX_PATCHED_PREFIXES: Final = 50  # with more, searching for each may cost more 
 TABLE_DATA_KEY_FOR_REQUESTS: Final = "requests"
 
 
+def merge_prefixes(first: Collection[str] | None, second: Collection[str] | None) -> list[str] | None:
+    """Return the prefixes of two requests together, or None if all rules are to be read."""
+    if first is None or second is None:
+        return None
+    merged = [*{*first, *second}]
+    return merged if len(merged) <= MAX_PATCHED_PREFIXES else None
+
+
 class GatewayReload(NamedTuple):
     """A request to read the gateways, carriers, relays and rate decks, and the routing rules that may have changed."""
 
@@ -23,8 +31,8 @@ class GatewayReload(NamedTuple):
 
     def to_query(self) -> StorageQuery:
         """Return the message. Release 1.4 ignores its fields, and reads all rules."""
-        prefixes = None if self.prefixes is None or len(self.prefixes) > MAX_PATCHED_PREFIXES else [*self.prefixes]
-        return StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [orjson.dumps(prefixes), self.id.encode()])
+        prefixes = orjson.dumps(merge_prefixes(self.prefixes, ()))
+        return StorageQuery(QueryKind.RELOAD_GATEWAYS, 0, 0, [prefixes, self.id.encode()])
 
     @classmethod
     def from_query(cls, query: StorageQuery) -> GatewayReload:

@@ -14,10 +14,7 @@ from proxy.shm.batch_scan import iter_batches
 from proxy.storage.provisioned import RATE_DECKS_TABLE, list_replicated_tables
 from proxy.storage.queries import encode_storage_query
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateway_reloads import (
-    DR_RULES_TABLE,
-    GatewayReload,
-)
+from workers.runtime.gateway_reloads import DR_RULES_TABLE, GatewayReload
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import (
     CLUSTERER_PSEUDO_WORKER_INDEX,

@@ -29,12 +29,7 @@ from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
-from workers.runtime.gateway_reloads import (
-    DR_RULES_TABLE,
-    MAX_PATCHED_PREFIXES,
-    TABLE_DATA_KEY_FOR_REQUESTS,
-    GatewayReload,
-)
+from workers.runtime.gateway_reloads import DR_RULES_TABLE, TABLE_DATA_KEY_FOR_REQUESTS, GatewayReload, merge_prefixes
 from workers.runtime.gateways import DR_GATEWAYS_TABLE, TABLE_DATA_KEY_FOR_ACCOUNTS, gateway_snapshot_path
 from workers.runtime.media_relays import TABLE_DATA_KEY_FOR_RTPENGINE_ROWS
 from workers.runtime.rate_tables import TABLE_DATA_KEY_FOR_DECKS, may_have_rate_decks
@@ -108,8 +103,7 @@ class GatewayTableLoader:
         self._last_loaded_tables: ConfiguredGatewayTables | None = None
         self._retry_at = 0.0
         self._thread: threading.Thread | None = None
-        self._is_load_requested = False
-        self._changed_prefixes: set[str] | None = None  # since the last load began; None stands for all
+        self._due_load: GatewayReload | None = None  # all requests since the last load began
         self._request_ids: deque[str] = deque(maxlen=_REMEMBERED_REQUESTS)
         # The database and the dependencies of the published rules, if they can be patched. The thread owns it.
         self._rule_source: tuple[str, RuleDependencies] | None = None
@@ -139,14 +133,11 @@ class GatewayTableLoader:
     def on_reload_requested(self, query: StorageQuery) -> None:
         """Schedule a reload of the tables, as requested by a management command or after a change of their rows."""
         request = GatewayReload.from_query(query)
-        if request.prefixes is None or self._changed_prefixes is None:
-            self._changed_prefixes = None
-        else:
-            self._changed_prefixes.update(request.prefixes)
+        due_load = self._due_load or GatewayReload(())
+        self._due_load = GatewayReload(merge_prefixes(due_load.prefixes, request.prefixes))
         if request.id:
             self._request_ids.append(request.id)
         self._has_had_reload_request = True
-        self._is_load_requested = True
 
     def start_load_if_due(self, now: float) -> None:
         """Start loading the gateway tables from the database in a background thread, if needed.
@@ -157,15 +148,14 @@ class GatewayTableLoader:
         configured_tables = configured_gateway_tables(self._process_context.config)
         if configured_tables.gateway_sets is not self._gateway_set_settings:
             self._gateway_set_settings = configured_tables.gateway_sets
-            self._changed_prefixes = None
-            self._is_load_requested |= configured_tables.has_tables or may_have_rate_decks(self._process_context.config)
-        if not self._is_load_requested or now < self._retry_at:
+            if configured_tables.has_tables or may_have_rate_decks(self._process_context.config):
+                self._due_load = GatewayReload()
+        if self._due_load is None or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
-            self._is_load_requested = False
             self._gateway_state_table.set_loading_from_db(True)
-            prefixes, self._changed_prefixes = self._changed_prefixes, set()
-            args = (self._tables_for_new_config or configured_tables, prefixes, [*self._request_ids])
+            args = (self._tables_for_new_config or configured_tables, self._due_load.prefixes, [*self._request_ids])
+            self._due_load = None
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
 
@@ -192,8 +182,8 @@ class GatewayTableLoader:
                 {**current.gateway_sets, **added}, current.uses_rtpengine_table or proposed.uses_rtpengine_table
             )
             self._tables_for_new_config = combined if has_more else None
-            self._is_load_requested |= has_more
-            self._changed_prefixes = None
+            if has_more:
+                self._due_load = GatewayReload()
         pending_tables = self._tables_for_new_config
         if pending_tables and self._last_loaded_tables is not pending_tables and now < self._config_reload_deadline:
             return None
@@ -231,7 +221,7 @@ class GatewayTableLoader:
             url = main_loop_database.url.render_as_string(hide_password=False)
             database = Database(url, self._process_context.log, is_read_only=True)
             patch = None
-            if source and source[0] == url and prefixes is not None and len(prefixes) <= MAX_PATCHED_PREFIXES:
+            if source and source[0] == url and prefixes is not None:
                 patch = RulePatch(prefixes, source[1])
             try:
                 dependencies = self._load_from(database, configured_tables, patch, request_ids)
@@ -248,7 +238,7 @@ class GatewayTableLoader:
                 database.close()
         else:
             self._retry_at = time.monotonic() + LOAD_RETRY_DELAY_S
-            self._is_load_requested = True
+            self._due_load = GatewayReload()
         self._gateway_state_table.count_db_load_attempt()
 
     def _load_from(

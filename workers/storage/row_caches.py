@@ -12,11 +12,7 @@ from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage.provisioned import GATEWAY_ACCOUNTS_TABLE, RATE_DECKS_TABLE, TENANTS_TABLE
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateway_reloads import (
-    DR_RULES_TABLE,
-    MAX_PATCHED_PREFIXES,
-    GatewayReload,
-)
+from workers.runtime.gateway_reloads import DR_RULES_TABLE, GatewayReload
 from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import clear_subscriber_cache, get_subscriber_cache, subscriber_cache_keys
@@ -39,9 +35,9 @@ ChangedKeysByTable = Mapping[str, list[list[str]]]
 
 
 def _list_changed_prefixes(changes: ChangedKeysByTable) -> set[str] | None:
-    """Return the prefixes of the changed routing rules; None if they are many, or if a key is unknown."""
+    """Return the prefixes of the changed routing rules; None if a key is unknown."""
     keys = changes.get(DR_RULES_TABLE, [])
-    if len(keys) > MAX_PATCHED_PREFIXES or not all(keys):
+    if not all(keys):
         return None
     # The key of a row without a prefix has the text of None.
     spellings = {key[0] for key in keys} | {"" for key in keys if key[0] == str(None)}

@@ -52,10 +52,7 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.declaration import Scope, command
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateway_reloads import (
-    TABLE_DATA_KEY_FOR_REQUESTS,
-    GatewayReload,
-)
+from workers.runtime.gateway_reloads import TABLE_DATA_KEY_FOR_REQUESTS, GatewayReload
 from workers.runtime.gateways import (
     DISPATCHER_TABLE,
     GatewayDefinitionSource,

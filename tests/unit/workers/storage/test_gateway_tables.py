@@ -157,7 +157,7 @@ def test_next_database_is_read_when_first_is_unavailable(context, database, tmp_
     for is_allowed in (True, False):
         database.breaker.is_enabled = is_allowed
         tables._load(configured_gateway_tables(context.config))
-        read.append((context.tables.gateways.db_gateway_list_version, tables._is_load_requested))
+        read.append((context.tables.gateways.db_gateway_list_version, tables._due_load is not None))
     assert read == [(1, False), (1, False)]
     tables._databases = [database, Database(database.url, context.log)]
     tables._load(configured_gateway_tables(context.config))
