@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import json
+import os
 import sys
 import tempfile
 from collections.abc import Callable
@@ -39,6 +40,7 @@ def run_load_test_and_print_report(
 
     `on_report`, if given, is called with the report first, for example to print a table.
     """
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each server process would compile its modules again
     name = Path(inspect.getfile(load_test)).stem
     with tempfile.TemporaryDirectory(prefix=f"{name}-") as directory:
         try:

@@ -15,7 +15,6 @@ the growth compares the CPU time of the last size with that of the first. The ex
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
 from collections import defaultdict
@@ -84,7 +83,6 @@ def _print_table(report: LoadTestJsonReport) -> None:
 
 def run(args: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     """Measure each size, and return the report and whether all results were right."""
-    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # the packages come with bytecode
     sizes, failures = [*map(int, args.sizes.split(","))], list[str]()
     selected = sorted(args.interfaces.split(","), key=[*CASES_BY_INTERFACE].index)
     samples: dict[str, dict[int, list[Sample]]] = defaultdict(lambda: defaultdict(list))
