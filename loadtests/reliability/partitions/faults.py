@@ -41,8 +41,12 @@ _ARP_BETWEEN_NODES: Final = f"arp saddr ip {_NODES} arp daddr ip {_NODES}"
 _ALL: Final = ("drop",)
 _SOME: Final = ("numgen random mod 100 < 20 drop",)
 _VRRP: Final = ("ip protocol vrrp drop",)
-_REPLICATION: Final = ("tcp sport 5555 drop", "tcp dport 5555 drop")
-_ALL_BUT_REPLICATION: Final = ("tcp sport 5555 accept", "tcp dport 5555 accept", f"{_ARP_BETWEEN_NODES} accept", "drop")
+_REPLICATION_PORTS: Final = ("tcp sport 5555", "tcp dport 5555")
+_HEARTBEAT_PORTS: Final = ("tcp sport 5556", "tcp dport 5556")
+_REPLICATION: Final = tuple(f"{each} drop" for each in _REPLICATION_PORTS)
+_HEARTBEATS: Final = tuple(f"{each} drop" for each in _HEARTBEAT_PORTS)
+_ALL_BUT_REPLICATION: Final = (*(f"{each} accept" for each in (*_REPLICATION_PORTS, _ARP_BETWEEN_NODES)), "drop")
+_ALL_BUT_CLUSTER_LINK: Final = (*(f"{each} accept" for each in _HEARTBEAT_PORTS), *_ALL_BUT_REPLICATION)
 
 
 class PartitionedPair(ActiveStandbyPair):
@@ -233,7 +237,8 @@ NODE_FAULTS: Final[dict[str, Fault]] = {
     "send-only": _filter_node((), _ALL),
     "receive-only": _filter_node(_ALL, ()),
     "lossy": _filter_node(_SOME, _SOME),
-    "cluster-link-only": _filter_node(_ALL_BUT_REPLICATION, _ALL_BUT_REPLICATION),
+    "cluster-link-only": _filter_node(_ALL_BUT_CLUSTER_LINK, _ALL_BUT_CLUSTER_LINK),
+    "replication-only": _filter_node(_ALL_BUT_REPLICATION, _ALL_BUT_REPLICATION),
     "flapping": _flap,
     "frozen": _freeze,
     "paused": _pause,
@@ -243,7 +248,8 @@ NODE_FAULTS: Final[dict[str, Fault]] = {
 FIREWALL_FAULTS: Final[dict[str, Fault]] = {
     "no-vrrp": _filter_both(*_VRRP),
     "no-replication": _filter_both(*_REPLICATION),
-    "neither": _filter_both(*_VRRP, *_REPLICATION),
+    "no-heartbeats": _filter_both(*_HEARTBEATS),
+    "sip-only": _filter_both(*_VRRP, *_REPLICATION, *_HEARTBEATS),
     "office-switch": _reboot_office_switch,
 }
 WITNESS_FAULTS: Final[dict[str, Fault]] = {
