@@ -25,7 +25,9 @@ from proxy.cluster.lease.timing import (
 )
 from proxy.cluster.lease.voters import WITNESS_KEY_TTL_MS, WitnessRequest
 
-_TRIAL_MS: Final = 1_000
+# keepalived repeats its gratuitous ARP after a second. If that one gets through, an advertisement must follow it, so
+# that the holder takes the traffic back. The resignation at the end of a trial does not have that effect.
+_TRIAL_MS: Final = 1_300
 _FIRST_TRIAL_DELAY_MS: Final = 4_000
 _TRIAL_DELAY_MS: Final = 8_000
 _PREFERENCE_MS: Final = 5_000  # how long a free lease is left to a peer, whose keepalived may be stopped
@@ -216,7 +218,7 @@ class Lease:
                 Condition.MUST_WAIT: self.reason is not None,
                 Condition.FREE: self.reason is None and not is_cut_off,
                 Condition.TRIAL_DUE: self.reason is None and is_cut_off and now >= self._find_trial_time(),
-                Condition.TRIAL_PASSED: self._has_passed_trial(now),
+                Condition.TRIAL_PASSED: self.reason is None and self._has_passed_trial(now),
                 Condition.TRIAL_OVER: self._is_trial_over(now),
             }
         is_true[Condition.CUT_OFF] = is_cut_off and not self._may_outlast_outage(now)
@@ -331,12 +333,17 @@ class Lease:
         return self.seen.has_address and now >= connectivity.lost_at + wait_ms
 
     def _is_trial_over(self, now: int) -> bool:
-        """Return True after a trial without a response, and if the node is back in touch without the address."""
-        if not self.seen.is_alone(now):
+        """Return True after a trial without a response, and if the node is back in touch without the address.
+
+        A node that finds the holder lets that one's keepalived take the address, so that it also announces it.
+        """
+        seen = self.seen
+        is_time_up = now >= max(self._state_since, self._without_address_at) + _TRIAL_MS
+        if self.reason is not None:
+            return is_time_up or not seen.has_address
+        if not seen.is_alone(now):
             return True
-        if self.seen.connectivity.is_lost:
-            return now >= max(self._state_since, self._without_address_at) + _TRIAL_MS
-        return not self.seen.has_address
+        return is_time_up if seen.connectivity.is_lost else not seen.has_address
 
     def _held_ms(self, now: int) -> int:
         """Return for how long this node has served the phones. Of two holders, the one with the longer time stays."""

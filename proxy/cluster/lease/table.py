@@ -49,7 +49,7 @@ ACTIVE_STATES: Final = (State.HOLDER, State.HANDING_OVER, State.CONFIRMING)  # t
 TRANSITIONS: Final = (
     Transition((State.STANDBY,), Condition.FREE, State.CANDIDATE),
     Transition((State.STANDBY,), Condition.TRIAL_DUE, State.TRYING),
-    Transition((State.CANDIDATE, State.TRYING), Condition.MUST_WAIT, State.STANDBY),
+    Transition((State.CANDIDATE,), Condition.MUST_WAIT, State.STANDBY),
     Transition((State.CANDIDATE, *ACTIVE_STATES), Condition.CUT_OFF, State.STANDBY),
     Transition(ACTIVE_STATES, Condition.NO_ADDRESS, State.STANDBY),
     Transition(ACTIVE_STATES, Condition.REPLACED, State.STANDBY),

@@ -84,6 +84,16 @@ def _lose_hypervisor(network: Network, node: SimulatedNode, seconds: float) -> S
     network.is_witness_reachable = True
 
 
+def _unplug_until_trial(network: Network, node: SimulatedNode, seconds: float) -> Steps:
+    """Disconnect a standby until so long after it has taken the virtual IP to try it."""
+    yield 3.0  # so that the holder's periodic gratuitous ARP does not follow at once
+    network.set_links(node, 0, 0)
+    while not node.has_address:
+        yield 0.005
+    yield seconds
+    network.set_links(node, 1, 1)
+
+
 class Fault(NamedTuple):
     """A fault, and the node that suffers it: "active", "standby", or "" if nothing is wrong with either."""
 
@@ -113,6 +123,8 @@ FAULTS: Final = {
     "witness-restart": Fault(restart_witness),
     "switch-reboot": Fault(reboot_switch, stops_holder=True),
 }
+_REPAIR: Final = "standby-repaired-in-trial"  # no seed chooses it
+_ALL_FAULTS: Final = FAULTS | {_REPAIR: Fault(_unplug_until_trial, "standby")}
 
 
 class Trial(NamedTuple):
@@ -122,6 +134,7 @@ class Trial(NamedTuple):
     network: str
     witness: str
     faults: tuple[str, ...]
+    seconds: float = 0.0  # of each fault; 0 for a random time
 
     @classmethod
     def from_seed(cls, seed: int) -> Trial:
@@ -131,7 +144,7 @@ class Trial(NamedTuple):
 
     @property
     def is_single_fault(self) -> bool:
-        return len(self.faults) == 1 and FAULTS[self.faults[0]].is_single
+        return len(self.faults) == 1 and _ALL_FAULTS[self.faults[0]].is_single
 
     @property
     def promises_one_actor(self) -> bool:
@@ -154,9 +167,9 @@ def _inject_faults(trial: Trial, simulation: Simulation) -> None:
     network, scheduler, running = simulation.network, simulation.network.scheduler, set[Iterator[float]]()
     normal = {name: value for name, value in vars(network).items() if isinstance(value, bool | tuple)}
     for name in trial.faults:
-        node = simulation.faults.active if FAULTS[name].node == "active" else simulation.faults.standby
+        node = simulation.faults.active if _ALL_FAULTS[name].node == "active" else simulation.faults.standby
         seconds = network.random.choice((2, 7) if trial.is_single_fault else (2, 7, 19))
-        steps = FAULTS[name].inject(network, node, seconds * network.random.uniform(0.9, 1.2))
+        steps = _ALL_FAULTS[name].inject(network, node, trial.seconds or seconds * network.random.uniform(0.9, 1.2))
         running.add(steps)
         delay_s = network.random.choice((0, network.random.uniform(0, 4))) if len(trial.faults) > 1 else 0
         scheduler.call_later(delay_s, network.trace, f"* fault: {name}")
@@ -173,7 +186,7 @@ def _judge(trial: Trial, simulation: Simulation, monitor: ServiceMonitor) -> Ite
     yield from monitor.find_outages(limit_s)
     if monitor.overlaps and trial.promises_one_actor:
         yield f"two nodes act from {monitor.overlaps[0]:.2f} to {monitor.overlaps[-1]:.2f} s"
-    faults = [FAULTS[name] for name in trial.faults]
+    faults = [_ALL_FAULTS[name] for name in trial.faults]
     is_holder_healthy = not any(fault.node == "active" or fault.stops_holder for fault in faults)
     if is_holder_healthy and trial.promises_one_actor and (times := monitor.idle_times[holder]):
         yield f"the holder has lost the address at {times[0]:.2f} s"
@@ -221,10 +234,16 @@ def _list_pairs() -> list[Trial]:
     ]
 
 
+def _list_repairs() -> list[Trial]:
+    """Return the runs in which a standby is reconnected around the last gratuitous ARP of its trial."""
+    return [Trial(each, "plain", "none", (_REPAIR,), each / 100) for each in range(90, 140, 2)]
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("seeds", nargs="*", help="a number or FIRST-LAST")
     parser.add_argument("--pairs", action="store_true", help="each fault on each network")
+    parser.add_argument("--repairs", action="store_true", help="reconnect a standby while it tries the virtual IP")
     parser.add_argument(
         "--only", action="append", default=[], help="only the trials whose description contains this text"
     )
@@ -233,6 +252,7 @@ def main() -> int:
     bounds = [[int(number) for number in text.split("-")] for text in options.seeds]
     trials = [Trial.from_seed(seed) for each in bounds for seed in range(each[0], each[-1] + 1)]
     trials += _list_pairs() if options.pairs else []
+    trials += _list_repairs() if options.repairs else []
     trials = [trial for trial in trials if all(text in str(trial) for text in options.only)]
     failed_count, longest_s = 0, {"single_fault": 0.0, "several_faults": 0.0}
     gc.freeze()

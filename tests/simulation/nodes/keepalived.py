@@ -71,7 +71,9 @@ class Keepalived:
                 self._network.set_address(self._node, state is _State.MASTER)
             if state is _State.MASTER:
                 self._announce("garp_master_repeat")
-                self._repeat_at = self._network.scheduler.now + int(_SETTINGS["garp_master_delay"])
+                self._repeat_at = (
+                    self._network.scheduler.now + int(_SETTINGS["garp_master_delay"]) - _POLL_INTERVAL_S / 2
+                )
                 self._refresh_at = self._network.scheduler.now + int(_SETTINGS["garp_master_refresh"])
 
     def _announce(self, count_setting: str) -> None:
@@ -92,7 +94,9 @@ class Keepalived:
             if _SENDS_LAST_ADVERT:
                 self._advertise(self._priority)
             self._enter(_State.BACKUP)
-        elif self._state is _State.MASTER:
+        elif (
+            self._state is _State.MASTER and priority
+        ):  # the priority 0 of a node that resigns causes no gratuitous ARP
             self._announce("garp_lower_prio_repeat")
             self._repeat_at = now + int(_SETTINGS["garp_lower_prio_delay"])
 

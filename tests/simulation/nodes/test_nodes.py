@@ -353,6 +353,11 @@ def test_some_node_serves_on_ordinary_networks(simulate):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_standby_that_returns_during_its_trial_does_not_keep_the_traffic(simulate):
+    result = simulate("--repairs", module="availability")
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 @pytest.mark.parametrize("seeds", sized(["0-1"], full=[f"{first}-{first + 99}" for first in range(0, 500, 100)]))
 def test_some_node_serves_under_overlapping_faults(simulate, seeds):
     result = simulate(seeds, module="availability")
