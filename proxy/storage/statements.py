@@ -253,6 +253,7 @@ def delete_old_tombstones() -> Delete:
     return delete(schema.removed_contacts_table).where(schema.removed_contacts_table.c.noted_at < bindparam("before"))
 
 
+@cache
 def build_upsert_for_row_version(dialect: str) -> Insert | TextClause:
     """Build an upsert for the replication version and checksums of one provisioned record, such as
     a subscriber or a gateway.

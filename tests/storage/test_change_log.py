@@ -378,5 +378,7 @@ def test_replication_reads_an_extension_only_in_the_named_tenants(engine):
         connection.exec_driver_sql("INSERT INTO subscriber (username, domain) VALUES ('101', ?)", rows)
         table = ReplicatedSqlTable(connection, "subscriber")
         with counting_rows_by_query(connection) as counts:
-            found = table.fetch_records(connection, [["101", "firm1.example"], ["101", "firm2.example"]])
+            found = table.fetch_records(
+                connection, table.index_keys([["101", "firm1.example"], ["101", "firm2.example"]])
+            )
     assert (len(found), counts) == (2, [2])

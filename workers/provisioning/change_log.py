@@ -9,20 +9,18 @@ A database without the table records nothing, and has an empty log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import lru_cache
-from operator import itemgetter
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, Dialect, delete, func, insert, inspect, select, update
+from sqlalchemy import ColumnElement, Connection, delete, func, insert, inspect, select, update
 
 from proxy.storage import schema
 from proxy.storage.provisioned import MAX_BIGINT, record_id_for_key
 from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, Author, Edit
 from workers.provisioning.problems import make_invalid_value_error
 from workers.provisioning.store import RecordJson, RecordPage
-from workers.storage.row_writer import compile_positional, split_into_write_chunks
+from workers.storage.row_writer import execute_for_rows, split_into_write_chunks
 
 ERASURE_KIND: Final = "erasure"
 NS_PER_MS: Final = 1_000_000
@@ -31,6 +29,8 @@ _ENTRIES_PER_STATEMENT: Final = 2_000
 
 _table: Final = schema.change_log_table
 _columns: Final = _table.c
+_SQLITE_INSERT: Final = insert(_table).prefix_with("OR IGNORE")
+_MYSQL_INSERT: Final = insert(_table).prefix_with("IGNORE")
 # PostgreSQL's driver would send a statement for each row.
 _INSERT_FROM_JSON_SQL: Final = (
     f"INSERT INTO {_table.name} SELECT * FROM json_populate_recordset(NULL::{_table.name}, %s::json) "
@@ -146,16 +146,9 @@ def insert_entries(connection: Connection, rows: Sequence[EntryRow]) -> None:
         if connection.dialect.name == schema.POSTGRESQL:
             connection.exec_driver_sql(_INSERT_FROM_JSON_SQL, (orjson.dumps(chunk).decode(),))
         else:
-            sql, get_parameters = _compile_insert(connection.dialect)
-            connection.exec_driver_sql(sql, [*map(get_parameters, chunk)])
-
-
-@lru_cache(8)
-def _compile_insert(dialect: Dialect) -> tuple[str, Callable[[EntryRow], tuple[Any, ...]]]:
-    """Return the statement for the driver, because SQLAlchemy's handling of parameters would slow down an import."""
-    statement = insert(_table).prefix_with("OR IGNORE" if dialect.name == "sqlite" else "IGNORE")
-    sql, names = compile_positional(statement, dialect)
-    return sql, itemgetter(*names)
+            execute_for_rows(
+                connection, _SQLITE_INSERT if connection.dialect.name == "sqlite" else _MYSQL_INSERT, chunk
+            )
 
 
 def record_edits(connection: Connection, author: Author, edits: Sequence[Edit], now_ns: int) -> None:

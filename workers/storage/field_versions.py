@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, delete, insert, inspect, select, update
+from sqlalchemy import Connection, bindparam, delete, insert, inspect, select, update
 
 from proxy.storage import schema
 from proxy.storage.provisioned import ProvisionedRecordVersionAndChecksums
@@ -21,11 +21,16 @@ from proxy.storage.user_fields import (
     merge_versions,
 )
 from workers.storage.provisioned_table import ProvisionedRow, ReplicatedSqlTable
+from workers.storage.row_writer import execute_for_rows
 
 MERGED_TABLE: Final = schema.subscriber_table.name
 # A node lacks these until `db upgrade`. Meanwhile it must not erase their values, and afterwards it must get them.
 LATE_COLUMNS: Final = frozenset({"settings", "display_name", "public_number", "created_ms"})
 _table: Final = schema.provisioned_field_versions_table
+_HAS_ID: Final = _table.c.id.in_(bindparam("ids", expanding=True))
+_SELECT: Final = select(_table).where(_HAS_ID)
+_DELETE: Final = delete(_table).where(_HAS_ID)
+_INSERT: Final = insert(_table)
 
 RecordStates = Mapping[int, ProvisionedRecordVersionAndChecksums]
 
@@ -48,11 +53,12 @@ class MergedUser(NamedTuple):
 
 def read_fields(connection: Connection, record_ids: Collection[int], states: RecordStates) -> dict[int, UserFields]:
     """Return the fields of these users, unless they belong to another version, as after a node has run release 1.4."""
-    rows = connection.execute(select(_table).where(_table.c.id.in_(record_ids)))
+    known_ids = [each for each in record_ids if each in states]
+    rows = connection.execute(_SELECT, {"ids": known_ids}).all() if known_ids else ()
     return {
         record_id: UserFields(version, *orjson.loads(fields))
         for record_id, version, fields in rows
-        if record_id in states and states[record_id].version == version
+        if states[record_id].version == version
     }
 
 
@@ -66,14 +72,14 @@ def list_users_without_fields(connection: Connection, states: RecordStates) -> s
 
 def write_fields(connection: Connection, fields: Mapping[int, UserFields | None]) -> None:
     """Store the fields of users, or with None remove them."""
-    connection.execute(delete(_table).where(_table.c.id.in_(fields)))
+    connection.execute(_DELETE, {"ids": [*fields]})
     rows = [
         {"id": record_id, "version": each.record_version, "fields": orjson.dumps(each[1:]).decode()}
         for record_id, each in fields.items()
         if each is not None
     ]
     if rows:
-        connection.execute(insert(_table), rows)
+        execute_for_rows(connection, _INSERT, rows)
 
 
 def describe_user(

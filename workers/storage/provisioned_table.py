@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple
@@ -27,6 +27,7 @@ from proxy.storage.provisioned import (
     row_checksum,
 )
 from proxy.storage.schema import BINDING_URI_COLUMN_NAME
+from workers.storage.row_writer import execute_for_rows
 
 ROWS_PER_PAGE: Final = 1_000  # rows read per query
 # prefix of bind parameters that hold a column's current value, not its new one
@@ -111,6 +112,7 @@ class ReplicatedSqlTable:
         self.columns = [item for item in columns if item in key or item not in identity or not self._has_integer_key]
         self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
+        self._insert = insert(self._table)
         c = self._table.c
         self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
         self._named_rows_query = self._all_rows_query.where(c[key[0]].in_(bindparam("names", expanding=True)))
@@ -243,23 +245,31 @@ class ReplicatedSqlTable:
     def parse_row(self, row: Sequence[Any]) -> ProvisionedRow:
         """Convert a row of `iter_pages`."""
         width = len(self.primary_key)
-        values = tuple(map(_decode_if_bytes, row))
+        values = tuple(row)
+        if bytes in map(type, values):
+            values = tuple(map(_decode_if_bytes, values))
         return ProvisionedRow(values[:width], values[width:])
 
-    def fetch_records(self, connection: Connection, keys: Sequence[list[str]]) -> dict[int, list[ProvisionedRow]]:
+    def index_keys(self, keys: Iterable[list[str]]) -> dict[int, list[str]]:
+        """Return these keys by the IDs of their records."""
+        return {record_id_for_key(self.name, key): key for key in keys}
+
+    def fetch_records(
+        self, connection: Connection, key_by_id: Mapping[int, list[str]]
+    ) -> dict[int, list[ProvisionedRow]]:
         """Read the database rows of the provisioned records with these keys, and return them grouped by record ID."""
-        record_id_by_key = {tuple(map(str, key)): record_id_for_key(self.name, key) for key in keys}
+        record_id_by_key = {tuple(map(str, key)): record_id for record_id, key in key_by_id.items()}
+        keys = key_by_id.values()
         # PostgreSQL does not compare an integer with text.
         is_number = self._is_first_key_column_integer and all(key[0].removeprefix("-").isdecimal() for key in keys)
         values = sorted({int(key[0]) if is_number else key[0] for key in keys})
         query = self._named_rows_query
         if self.key_columns[1:] in _DOMAIN_KEY_COLUMNS and str(None) not in (domains := {key[1] for key in keys}):
             query = query.where(self._table.c[self.key_columns[1]].in_(sorted(domains)))  # every tenant may have a name
-        positions = [len(self.primary_key) + index for index in self._key_column_indexes]
         rows_by_record_id: dict[int, list[ProvisionedRow]] = defaultdict(list)
-        for row in connection.execute(query, {"names": values}).all():
-            if record_id := record_id_by_key.get(tuple([str(_decode_if_bytes(row[each])) for each in positions])):
-                rows_by_record_id[record_id].append(self.parse_row(row))
+        for row in map(self.parse_row, connection.execute(query, {"names": values}).all()):
+            if record_id := record_id_by_key.get(tuple(self.record_key_of_row(row.values))):
+                rows_by_record_id[record_id].append(row)
         return rows_by_record_id
 
     def checksum_of_rows(self, rows: Sequence[ProvisionedRow]) -> int:
@@ -302,7 +312,7 @@ class ReplicatedSqlTable:
         if changed:
             connection.execute(update(self._table).where(self._row_match_condition), changed)
         if new_rows:
-            connection.execute(insert(self._table), new_rows)
+            execute_for_rows(connection, self._insert, new_rows)
 
 
 def hash_rows(rows: Sequence[Sequence[Any]]) -> array[int]:

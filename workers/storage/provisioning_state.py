@@ -54,7 +54,7 @@ from workers.storage.provisioned_table import (
     ScannedRowRange,
     TableScanResult,
 )
-from workers.storage.row_writer import dialect_family, split_into_write_chunks
+from workers.storage.row_writer import dialect_family, execute_for_rows, split_into_write_chunks
 
 # For nodes that are down, a deletion is remembered until it is this old and its table has this many later ones.
 _MIN_TOMBSTONE_AGE_MS: Final = 90 * 86_400_000
@@ -73,6 +73,14 @@ KeyColumnValuesPerRecord = list[list[str]]
 ChangedKeysByTable = dict[str, KeyColumnValuesPerRecord]
 _replication_state_table = schema.provisioned_row_versions_table
 _replication_state_columns = _replication_state_table.c
+
+
+class _StoredState(NamedTuple):
+    """A row of the replication state table."""
+
+    record_id: int
+    key: list[str]
+    state: ProvisionedRecordVersionAndChecksums
 
 
 class NamedChanges(NamedTuple):
@@ -155,23 +163,23 @@ class ProvisioningSyncState:
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_record_replication_states(
-        self, connection: Connection, states: Sequence[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]]
+        self, connection: Connection, table: str, states: Sequence[_StoredState]
     ) -> None:
         """Write the replication version and checksums of the given provisioned records to the
         replication state table.
         """
         rows = [
             {
-                "id": record_id_for_key(table, key),
+                "id": record_id,
                 "table_name": table,
                 "row_key": orjson.dumps(key).decode(),
                 "version": state.version,
                 "told": state.origin_node_checksum,
                 "here": state.local_database_checksum,
             }
-            for table, key, state in states
+            for record_id, key, state in states
         ]
-        connection.execute(build_upsert_for_row_version(dialect_family(connection.dialect)), rows)
+        execute_for_rows(connection, build_upsert_for_row_version(dialect_family(connection.dialect)), rows)
 
     # -- Local changes -----------------------------------------------------------------------------
 
@@ -222,7 +230,7 @@ class ProvisioningSyncState:
         self, table: ReplicatedSqlTable, keys: dict[int, list[str]], now_ms: int
     ) -> list[ProvisionedRecord]:
         """Give new versions to those of some records that have changed, and return them."""
-        rows = self.read_only_database.run_in_transaction(partial(table.fetch_records, keys=[*keys.values()]))
+        rows = self.read_only_database.run_in_transaction(partial(table.fetch_records, key_by_id=keys))
         checksums = {record_id: table.checksum_of_rows(each) for record_id, each in rows.items()}
         if not (changed := self.record_index.changed_record_ids(table.name, keys, checksums)):
             return []
@@ -294,7 +302,7 @@ class ProvisioningSyncState:
 
         def add(connection: Connection, record_ids: Sequence[int]) -> None:
             query = select(_replication_state_columns.row_key).where(_replication_state_columns.id.in_(record_ids))
-            records = table.fetch_records(connection, [*map(orjson.loads, connection.scalars(query))])
+            records = table.fetch_records(connection, table.index_keys(map(orjson.loads, connection.scalars(query))))
             fields = {x: field_versions.describe_user(table, rows, states[x].version) for x, rows in records.items()}
             field_versions.write_fields(connection, fields)
 
@@ -373,12 +381,15 @@ class ProvisioningSyncState:
         The record keeps its version, because a new one would overwrite what a peer has changed meanwhile.
         """
         table = self.provisioned_tables_by_name[DIALPLAN_TABLE]
-        records = self.read_only_database.run_in_transaction(partial(table.fetch_records, keys=[key]))
+        record_id = record_id_for_key(table.name, key)
+        records = self.read_only_database.run_in_transaction(partial(table.fetch_records, key_by_id={record_id: key}))
         checksums = [row_checksum(table.columns, row.values) for rows in records.values() for row in rows]
         if not checksums or reduce(combine_checksums, checksums) != state.local_database_checksum:
             return state
         state = state._replace(local_database_checksum=checksum)
-        store = partial(self._store_record_replication_states, states=[(table.name, key, state)])
+        store = partial(
+            self._store_record_replication_states, table=table.name, states=[_StoredState(record_id, key, state)]
+        )
         self.writable_database.run_in_transaction(store)
         return state
 
@@ -398,21 +409,23 @@ class ProvisioningSyncState:
                 if previous := states.get(record_id):
                     self._urgent_record_ids.append(record_id)
                 version = next_record_version(now_ms, self.node_id, previous.version if previous else 0)
-            new_states.append((table, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum)))
+            new_states.append(
+                _StoredState(record_id, key, ProvisionedRecordVersionAndChecksums(version, checksum, checksum))
+            )
 
         def store(connection: Connection) -> None:
-            self._store_record_replication_states(connection, new_states)
+            self._store_record_replication_states(connection, table, new_states)
             if table == MERGED_TABLE:
                 users = self.provisioned_tables_by_name[table]
-                rows = users.fetch_records(connection, [key for key, _, _ in changed_records])
-                previous, fields = field_versions.read_fields(connection, [*rows], states), {}
-                for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
+                rows = users.fetch_records(connection, {each.record_id: each.key for each in new_states})
+                previous, fields = field_versions.read_fields(connection, rows, states), {}
+                for record_id, _, state in new_states:
                     current = field_versions.describe_user(users, rows.get(record_id, ()), state.version)
                     fields[record_id] = field_versions.date_local_change(previous.get(record_id), current)
                 field_versions.write_fields(connection, fields)
 
         self.writable_database.run_in_transaction(store)
-        for (_, record_id, _), (_, _, state) in zip(changed_records, new_states, strict=True):
+        for record_id, _, state in new_states:
             self.record_index.set_record_version_and_checksums(table, record_id, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
@@ -513,9 +526,8 @@ class ProvisioningSyncState:
         records_by_bucket: dict[int, list[ProvisionedRecord]] = defaultdict(list)
         for name, table_keys in keys.items():
             table = self.provisioned_tables_by_name[name]
-            rows = table.fetch_records(connection, table_keys)
-            for key in table_keys:
-                record_id = record_id_for_key(name, key)
+            rows = table.fetch_records(connection, key_by_id := table.index_keys(table_keys))
+            for record_id, key in key_by_id.items():
                 state = self.record_index.record_states_by_table[name].get(record_id)
                 record_rows = rows.get(record_id, [])
                 if state is not None and state.local_database_checksum == table.checksum_of_rows(record_rows):
@@ -588,8 +600,7 @@ class ProvisioningSyncState:
             else:
                 self._log_not_replicated(table.name, record_id_for_key(table.name, records[0].key), error)
             return
-        for _, key, state in states:
-            record_id = record_id_for_key(table.name, key)
+        for record_id, key, state in states:
             self.record_index.set_record_version_and_checksums(table.name, record_id, state)
             self.replication_errors.pop((table.name, record_id), None)
             self._changed_keys_not_yet_returned.setdefault(table.name, []).append(key)
@@ -604,12 +615,12 @@ class ProvisioningSyncState:
         table: ReplicatedSqlTable,
         response: DatabaseSyncResponse,
         records: Sequence[ProvisionedRecord],
-    ) -> list[tuple[str, list[str], ProvisionedRecordVersionAndChecksums]]:
-        keys, columns = [record.key for record in records], response.columns[table.name]
+    ) -> list[_StoredState]:
+        record_by_id = {record_id_for_key(table.name, record.key): record for record in records}
+        keys, columns = {x: record.key for x, record in record_by_id.items()}, response.columns[table.name]
         local_rows, states = table.fetch_records(connection, keys), self.record_index.record_states_by_table[table.name]
         accepted = {}
-        for record in records:
-            record_id = record_id_for_key(table.name, record.key)
+        for record_id, record in record_by_id.items():
             # otherwise it was just changed locally
             checksum = table.checksum_of_rows(local_rows.get(record_id, []))
             if checksum == states.get(record_id, _STATE_OF_UNKNOWN_RECORD).local_database_checksum:
@@ -631,9 +642,9 @@ class ProvisioningSyncState:
                 state = ProvisionedRecordVersionAndChecksums(record.version - 1, local_checksum, local_checksum)
             if user is not None:
                 fields[record_id] = field_versions.describe_user(table, rows, state.version, user.versions)
-            new_states.append((table.name, record.key, state))
+            new_states.append(_StoredState(record_id, record.key, state))
         if new_states:
-            self._store_record_replication_states(connection, new_states)
+            self._store_record_replication_states(connection, table.name, new_states)
         if fields:
             field_versions.write_fields(connection, fields)
         return new_states
@@ -650,7 +661,7 @@ class ProvisioningSyncState:
             self.provisioned_tables_by_name[MERGED_TABLE],
             self.record_index.record_states_by_table[MERGED_TABLE],
         )
-        fields, merged = field_versions.read_fields(connection, [*records], states), {}
+        fields, merged = field_versions.read_fields(connection, records, states), {}
         for record_id, record in records.items():
             rows = [dict(zip(table.columns, row.values, strict=True)) for row in local_rows.get(record_id, ())]
             local = {CREATION: states.get(record_id, _STATE_OF_UNKNOWN_RECORD).version}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from operator import itemgetter
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from sqlalchemy import ClauseElement, Connection, Dialect
 
@@ -14,6 +15,7 @@ from proxy.storage import statements
 
 WRITE_CHUNK_ROWS: Final = 500  # rows per statement
 DELETE_CHUNK_ROWS: Final = 50  # smaller, because each delete is a separate round trip
+_CACHED_STATEMENTS: Final = 32
 
 RowT = TypeVar("RowT")
 
@@ -57,6 +59,20 @@ class BulkContactRefresher:
         return updated_count == self._expected_rowcount_per_update * len(rows)
 
 
+def execute_for_rows(connection: Connection, statement: ClauseElement, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Execute a statement for rows with the same keys, whose values need no conversion for the driver.
+
+    SQLAlchemy's own processing of each row takes longer than SQLite's insert. Pass the same `statement` every time.
+    """
+    sql, names = _compile_for_keys(statement, connection.dialect, tuple(rows[0]))
+    connection.exec_driver_sql(sql, [tuple(map(row.__getitem__, names)) for row in rows])
+
+
+@lru_cache(_CACHED_STATEMENTS)
+def _compile_for_keys(statement: ClauseElement, dialect: Dialect, keys: tuple[str, ...]) -> tuple[str, list[str]]:
+    return compile_positional(statement, dialect, column_keys=[*keys], for_executemany=True)
+
+
 def split_into_write_chunks(
     rows: Sequence[RowT], max_rows_per_chunk: int = WRITE_CHUNK_ROWS
 ) -> Iterator[Sequence[RowT]]:
@@ -73,9 +89,9 @@ def dialect_family(dialect: Dialect) -> str:
     return dialect.name if dialect.name in statements.ON_CONFLICT_DIALECTS else "mysql"
 
 
-def compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
+def compile_positional(statement: ClauseElement, dialect: Dialect, **options: Any) -> tuple[str, list[str]]:
     """Compile a statement and return its SQL text and its parameter names in order."""
-    compiled = statement.compile(dialect=dialect)
+    compiled = statement.compile(dialect=dialect, **options)
     names = getattr(compiled, "positiontup", None)
     if not names:
         raise ValueError(f"{dialect.driver} does not support positional parameters")
