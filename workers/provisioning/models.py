@@ -96,7 +96,7 @@ NetworkText = Annotated[
 class RequestBody(BaseModel):
     """Base class of request bodies: no unknown fields and no type conversions."""
 
-    model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True)
+    model_config = ConfigDict(extra="forbid", strict=True, use_attribute_docstrings=True, defer_build=True)
 
 
 class User(RequestBody):
