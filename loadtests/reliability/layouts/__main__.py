@@ -7,6 +7,7 @@ The nodes run in network namespaces (requires root), with the configuration on e
 policy of docs/provider.md. Each scenario runs with each party at each site or node: without a fault, across each fault
 of the layout, and after its repair. What the parties saw must agree with the CDRs, and they must hear each other
 through the nodes' rtpengines. The report has the longest silence of a plain call for each fault.
+One process plays all parties, and needs a core. If its longest pause, `lag_s`, is seconds, the machine is too busy.
 
 The scenarios form five groups: `features`; `states`, plain calls that the fault meets in each state; `messages`,
 transactions that span anycast nodes; `traffic`, which begins during the fault; and `fraud`, calls that repeat the
@@ -28,6 +29,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from loadtests.reliability.layouts.definitions import Layout
+from loadtests.reliability.layouts.deployment import Failure
 from loadtests.reliability.layouts.faults import FAULTS
 from loadtests.reliability.layouts.hosts import HOST_FAULTS, MANAGERS, HostDeployment, select_host_faults
 from loadtests.reliability.layouts.matrix import Matrix, add_options, select_layout
@@ -37,13 +39,21 @@ from loadtests.results.command import LoadTestJsonReport, build_option_parser, r
 
 def _run_matrix(deployment: ProcessDeployment, matrix: Matrix, is_tracing: bool) -> LoadTestJsonReport:
     deployment.spawn(matrix.run())
-    deployment.run_until(lambda: matrix.is_done)
+    try:
+        deployment.run_until(lambda: matrix.is_done)
+    except Failure as failure:
+        matrix.abort(failure)
     calls = matrix.established_calls
     silence_s = {fault: round(max(case.silence_s for case in cases), 1) for fault, cases in calls.items() if cases}
     problems = [*matrix.list_problems(), *(() if calls else deployment.find_leftover_media())]
     if problems and is_tracing:
         print(*(node.log for node in deployment.nodes.values()), sep="\n")
-    return {"cases": len(matrix.cases), "silence_s": silence_s, "problems": problems}
+    return {
+        "cases": len(matrix.cases),
+        "silence_s": silence_s,
+        "lag_s": round(deployment.longest_lag_s, 1),
+        "problems": problems,
+    }
 
 
 def _run_layout(layout: Layout, options: argparse.Namespace, directory: Path) -> LoadTestJsonReport:

@@ -100,6 +100,11 @@ class Matrix:
         await self._compare_nodes("in the end")
         self.is_done = True
 
+    def abort(self, failure: Failure) -> None:
+        """Record why the run cannot continue, and drop the cases that it has interrupted."""
+        self._problems.append(f"aborted: {failure}")
+        self.cases = [case for case in self.cases if case.is_done]
+
     async def _run_across(self, name: str, fault: Fault) -> None:
         wave = await self._start_wave(f"across the {name}", name)
         self.established_calls[name] = [case for case, scenario in wave.items() if scenario is _SCENARIOS["call"]]

@@ -7,6 +7,7 @@ import selectors
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -74,6 +75,7 @@ class ProcessDeployment(Deployment):
         self._sockets: dict[Party, socket.socket] = {}
         self._paused_until: dict[int, float] = {}
         self._start_by_node: dict[int, Future[None]] = {}  # of the running nodes
+        self.longest_lag_s = 0.0  # for how long the parties have not run
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
         self.nodes = {number: _Node(self.network, directory / str(number), number) for number in layout.nodes}
         self._audio = stack.enter_context(closing(AudioStreams(self.scheduler, _PACKET_INTERVAL_S)))
@@ -134,6 +136,7 @@ class ProcessDeployment(Deployment):
                         data, (host, _) = self._sockets[key.data].recvfrom(65_535)
                         self.trace(f"{host} > {key.data.address}", data)
                         key.data.receive_from(host, data)
+            self.longest_lag_s = max(self.longest_lag_s, time.monotonic() - self.scheduler.now)
             self.scheduler.run_until(time.monotonic())
 
     async def run_in_thread(self, what: str, function: Callable[[], T], timeout_s: float = 90.0) -> T:
@@ -184,6 +187,7 @@ class ProcessDeployment(Deployment):
                 with self.network.enter_namespace(node), suppress(ConnectionRefusedError):
                     socket.create_connection(("127.0.0.1", _API_PORT)).close()
                     return
+        print(f"node {node}: {check_health(self.nodes[node].runtime_dir).reason}", file=sys.stderr)
         raise Failure(f"node {node} is not serving")
 
     async def stop(self, node: int) -> None:
