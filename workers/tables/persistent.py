@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import secrets
+import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -13,13 +15,16 @@ from typing import Final, TypeVar
 from proxy.errors import OtherLayout, ShmError, ShmUnavailable, TableFull
 from proxy.shm.attach import FileBackedHashTable
 from proxy.shm.cipher_switch import NO_TRANSITION, postpone_switch
-from proxy.shm.layout import compute_table_layout
+from proxy.shm.layout import HEADER_BYTES, compute_table_layout
 from proxy.shm.table_copy import export_table, import_table
 from proxy.shm.table_integrity import init_intact_since_timestamp, mark_loss_found_by_recovery
 from workers.settings.sections import Config
 from workers.tables.file_specs import SharedFileSpec, TableSetupContext, make_reopen_function_for_upgrade
 
 _MAX_QUARANTINED_FILES: Final = 3
+# Corrupt files are kept only while a quarter of the disk, or this much, stays free.
+_RESERVED_DISK_DIVISOR: Final = 4
+_MAX_RESERVED_DISK_BYTES: Final = 2 << 30
 FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileBackedHashTable)
 
@@ -155,14 +160,32 @@ def open_shared_file_or_quarantine(
     except ShmUnavailable:
         raise
     except ShmError as error:
-        log_error("table file refused", reason=error, kept_as=quarantine_file(path))
+        log_error(
+            "table file refused", reason=error, kept_as=quarantine_file(path) or "nothing, for lack of disk space"
+        )
         return None
 
 
-def quarantine_file(path: Path) -> Path:
-    """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`."""
+def quarantine_file(path: Path) -> Path | None:
+    """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`, and return its new path.
+
+    The oldest are deleted while they would crowd out the file's replacement or the CDRs. Return None if all are.
+    """
+    size = path.stat().st_size
     for number in range(_MAX_QUARANTINED_FILES, 1, -1):
         older = Path(f"{path}.bad-{number - 1}")
         if older.exists():
             older.rename(f"{path}.bad-{number}")
-    return path.rename(f"{path}.bad-1")
+    kept = path.rename(f"{path}.bad-1")
+    for number in range(_MAX_QUARANTINED_FILES, 0, -1):
+        disk = shutil.disk_usage(path.parent)
+        if disk.free >= size + min(disk.total // _RESERVED_DISK_DIVISOR, _MAX_RESERVED_DISK_BYTES):
+            return kept
+        Path(f"{path}.bad-{number}").unlink(missing_ok=True)
+    return None
+
+
+def sync_header(path: Path) -> None:
+    """Write a shared file's header to the disk. Without it, a power cut would lose all records of a new file."""
+    with path.open("r+b") as file, mmap.mmap(file.fileno(), HEADER_BYTES) as header:
+        header.flush()

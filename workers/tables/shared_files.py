@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,6 +55,7 @@ from workers.tables.file_specs import (
     make_non_persistent_file_spec,
     make_reopen_function_for_upgrade,
 )
+from workers.tables.persistent import sync_header
 from workers.tables.script_tables import build_script_table_file_specs, restore_bans, script_table_file_name
 from workers.tables.users import AccessControlTables
 
@@ -247,7 +249,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
         *(context.directory / item.file_name for item in SHARED_FILE_SPECS if not item.is_persistent),
     ]:
         path.unlink(missing_ok=True)
-    tables = open_all_shared_tables(context, lambda file: file.startup_opener(context))
+    tables = open_all_shared_tables(context, partial(_open_at_startup, context))
     restore_bans(config, tables.script_tables, tables.flood_sources)
     workers = range(config.workers.udp)
     tables.worker_by_call_id_shard.distribute_shards(list(workers))
@@ -255,6 +257,13 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
         tables.prepare_worker_slot(worker_index, context.directory, config.workers.inbox_bytes)
         tables.worker_table.init_slot(worker_index, 1, WorkerCommand.SERVE)
     return tables
+
+
+def _open_at_startup(context: TableSetupContext, file: SharedFileSpec) -> object:
+    opened = file.startup_opener(context)
+    if file.is_persistent and opened is not None:
+        sync_header(context.directory / file.file_name)
+    return opened
 
 
 def open_all_shared_tables(context: TableSetupContext, open_file: Callable[[SharedFileSpec], Any]) -> SharedTables:

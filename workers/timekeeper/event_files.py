@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from proxy.shm.event_file import EventRingFile
-from workers.tables.persistent import open_shared_file_or_quarantine
+from workers.tables.persistent import open_shared_file_or_quarantine, sync_header
 
 FileT = TypeVar("FileT", bound=EventRingFile)
 
@@ -27,5 +27,6 @@ def open_event_file(kind: type[FileT], path: Path, size: int, log_error: Callabl
     file = kind.open_exclusive(str(temporary))
     if existing is not None:
         file.copy_events_from(existing)
+    sync_header(temporary)
     temporary.rename(path)
     return file

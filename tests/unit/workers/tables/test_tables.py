@@ -6,9 +6,11 @@ import errno
 import fcntl
 import os
 import resource
+import shutil
 import time
 from hashlib import blake2b
 from pathlib import Path
+from types import SimpleNamespace
 from uuid import UUID
 
 import pytest
@@ -33,10 +35,12 @@ from proxy.versions.hlc import HybridClock
 from tests.support.workers.child_fixtures import without_root_privileges
 from workers.settings.cluster import ClusterSettings
 from workers.settings.phones import LocationSettings
+from workers.settings.script_tables import TableSettings
 from workers.settings.sections import Config
 from workers.settings.storage import DialogSettings
 from workers.system.clocks import wall_ms
 from workers.tables import runtime_dir as module
+from workers.tables import shared_files
 from workers.tables.file_specs import TableSetupContext
 from workers.tables.inherited import inherit_tables, mapped_files
 from workers.tables.location import SHARED_FILE_SPECS, create_process_local_location_table
@@ -438,6 +442,41 @@ def test_three_bad_files_are_kept(tmp_path):
         "t.bad-2": "3",
         "t.bad-3": "2",
     }
+
+
+@pytest.mark.parametrize(("free_bytes", "kept"), [(350, "432"), (349, "43"), (249, "4"), (149, "")])
+def test_bad_files_leave_room_for_the_new_table_and_the_cdrs(tmp_path, monkeypatch, free_bytes, kept):
+    file = tmp_path / "t"
+    for number in range(5):
+        file.write_text(str(number) * 100)
+        if number == 4:
+            monkeypatch.setattr(
+                shutil,
+                "disk_usage",
+                lambda _: SimpleNamespace(total=1_000, free=free_bytes + 300 - 100 * len([*tmp_path.iterdir()])),
+            )
+        path = quarantine_file(file)
+    assert "".join(each.read_text()[0] for each in sorted(tmp_path.iterdir())) == kept
+    assert path == (tmp_path / "t.bad-1" if kept else None)
+
+
+def test_new_tables_open_after_a_power_cut(config, log, lines, tmp_path, monkeypatch):
+    config = config.model_copy(update={"dialog": DialogSettings(enabled=True), "tables": {"spent": TableSettings()}})
+    on_disk = {}
+
+    def sync_header(path):
+        with path.open("rb") as file:
+            on_disk[path] = file.read(layout.HEADER_BYTES)
+
+    monkeypatch.setattr(shared_files, "sync_header", sync_header)
+    open_shared_tables(config, log).close(is_clean_shutdown=False)
+    for path in filter(Path.is_file, tmp_path.iterdir()):
+        size = path.stat().st_size
+        path.write_bytes(on_disk.get(path, b""))
+        os.truncate(path, size)
+    open_shared_tables(config, log).close(is_clean_shutdown=True)
+    assert {"location.table", "dialogs.table", "table-spent.table"} <= {path.name for path in on_disk}
+    assert [line for line in lines if "refused" in line] == []
 
 
 def test_runtime_directory_is_locked_exclusively(tmp_path, monkeypatch):
