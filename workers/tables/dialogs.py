@@ -64,7 +64,7 @@ def _open_dialogs(context: TableSetupContext) -> DialogTable | None:
     table.set_opensips_hash_size(opensips_hash_size(settings))
     Outage(table).on_server_start(wall_ms())
     SteadyClock(table).start(wall_ms(), monotonic_ms())
-    if context.config.cluster.is_clustering_enabled and not context.config.do_peers_receive_calls:
+    if context.config.cluster.is_clustering_enabled:
         Outage(table).on_start_without_calls(wall_ms())
     return table
 

@@ -78,7 +78,7 @@ class Outage:
             self.give_up_setups(now_ms - _TRANSACTION_TIMEOUT_MS)
 
     def on_start_without_calls(self, now_ms: int) -> None:
-        """Record an outage of unknown length, because a peer may hand back calls that this node had before."""
+        """Record an outage of unknown length, because a peer may bring calls that no node has attended to."""
         if not self._table.count:
             self.record(0, now_ms)
 
@@ -101,8 +101,12 @@ class Outage:
         self._arena.put_u64(_END_OFFSET, now_ms)
 
     def on_peer_running_since(self, started_ms: int) -> None:
-        """Forget the outage if a peer ran throughout. The peer must receive the messages of this node's calls."""
-        if self.end_ms and started_ms < self._arena.u64(_START_OFFSET) + _MIN_OUTAGE_MS:
+        """Forget the outage if a peer ran throughout, or at the end of one of unknown length.
+
+        The peer must receive the messages of this node's calls.
+        """
+        start_ms = self._arena.u64(_START_OFFSET)
+        if self.end_ms and started_ms < (start_ms + _MIN_OUTAGE_MS if start_ms else self.end_ms):
             self._arena.put_u64(_END_OFFSET, 0)
             self.give_up_setups(0)
 

@@ -70,6 +70,19 @@ def test_later_outage_does_not_prolong_a_call_that_no_party_has_confirmed(tmp_pa
     assert time_out(flow, world, 481) == seconds
 
 
+@pytest.mark.parametrize(("has_peer_served", "seconds"), [(False, 5), (True, 105)])
+def test_old_call_that_a_peer_brings_to_a_new_node_is_billed_until_its_last_activity(
+    tmp_path, has_peer_served, seconds
+):
+    flow, world = talk(tmp_path, 5)
+    store_last_seen(load_call(world))
+    flow.run(["wait 100"])
+    outage, now_ms = Outage(world.dialog_table), world.worker.wall_ms
+    outage.record(0, now_ms)  # as a node does that starts without calls
+    outage.on_peer_running_since(now_ms - 200_000 if has_peer_served else now_ms)
+    assert time_out(flow, world, 481) == seconds
+
+
 @pytest.mark.parametrize("is_foreign", [True, False])
 @pytest.mark.parametrize(("status", "seconds"), BILLS)
 def test_call_at_the_address_of_a_lost_peer_is_billed_until_that_loss(tmp_path, status, seconds, is_foreign):
