@@ -15,7 +15,7 @@ _TEXT_BY_CAUSE: Final[dict[str, str]] = {
     GapCause.UNLISTED_FILES: "node {node} may have had CDRs before {last}, when its oldest copied file begins",
     GapCause.REMOVED_FILE: "a CDR file of node {node} was removed before it was copied, between {first} and {last}",
     GapCause.LOST_CALLS: (
-        "node {node} has lost its dialog table while no peer ran, as in a power cut, "
+        "node {node} has lost power or its dialog table while no peer ran, "
         "so calls that were in progress or had just ended between {first} and {last} may have no CDR"
     ),
     GapCause.LOST_DISK: "node {node} has lost its disk, and may have had more CDRs between {first} and {last}",

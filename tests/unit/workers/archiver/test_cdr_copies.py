@@ -680,7 +680,7 @@ def test_lost_dialog_table_is_a_gap_unless_a_peer_ran(cluster, lines, first_faul
     cluster.run(10)
     assert bool(second.export()[1]) == has_gap
     cluster.run(30)
-    assert ("has lost its dialog table" in second.export()[1]) == has_gap
+    assert ("has lost power or its dialog table" in second.export()[1]) == has_gap
     assert any("gap in the CDR copies" in line for line in lines) == has_gap
     assert second.export(to_ms=before_ms) == (written, "")
     CdrCopies(second.config).forget_gaps()
