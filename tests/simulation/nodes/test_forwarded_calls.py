@@ -14,7 +14,7 @@ from tests.support.sizes import sized
 @pytest.mark.parametrize(
     "arguments",
     [
-        f"0-{sized(3, full=99)} --kinds=forwards",
+        *(f"{seeds} --kinds=forwards" for seeds in sized(["0-3"], full=["0-49", "50-99"])),
         f"{sized('0-1', full='0-49')} --kinds=all --short",
         "21 --kinds=residential --short",  # a reconnected anycast node takes a call over that its peer has forwarded
         # One node forwards a call during a split, and the other receives the answer of the carrier or of voicemail.

@@ -39,7 +39,7 @@ def simulate() -> Iterator[Callable[..., subprocess.CompletedProcess[str]]]:
     "seeds",
     [
         f"0-{sized(2, full=19)}",
-        f"20-{sized(27, full=99)} --short",
+        *(f"{seeds} --short" for seeds in sized(["20-27"], full=["20-59", "60-99"])),
         f"0-{sized(2, full=49)} --short --faults=pause,restart",
         f"0-{sized(1, full=49)} --short --faults=relay-restart,relay-bounce --habits=all",
         *sized(["0-2 --faults=links --short"], full=[f"{x}-{x + 24} --faults=links" for x in range(0, 100, 25)]),
