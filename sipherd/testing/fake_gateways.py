@@ -60,9 +60,10 @@ class FakeGateways:
     def install(self) -> None:
         """Give the gateways to the present worker. Their states and rates outlive a worker, as shared memory does."""
         worker = self._fake_worker.worker
-        gateways = worker.features[Gateways] = build_gateways(self._source, self._gateway_state_table, lambda: 0.0)
+        gateways = build_gateways(self._source, self._gateway_state_table, lambda: 0.0)
         gateways.configure_sets(self._sets)
         gateways.rate_tables = self._rate_tables
+        worker.features[Gateways] = gateways
         treat_advertised_hosts_as_local(worker, self._source.gateway_sets)
         if self._routes:
             gateways.dynamic_router = _build_fake_router(gateways, self._routes)
