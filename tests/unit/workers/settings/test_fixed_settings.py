@@ -30,7 +30,7 @@ from workers.runtime.dialogs import (
     create_subscription_store,
     dialog_tracking_settings_from_config,
     install_dialog_features,
-    open_dialog_tables,
+    open_worker_dialog_tables,
 )
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS
 from workers.settings.routing_rules import (
@@ -182,7 +182,7 @@ def test_dialog_setup_timeout_follows_timer_c(config, context):
 def test_worker_uses_one_clock_for_all_versions(context, tmp_path_factory):
     """Two clocks could issue the same version twice."""
     worker = World(tmp_path_factory.mktemp("world")).worker
-    install_dialog_features(worker, context.config, open_dialog_tables(context))
+    install_dialog_features(worker, context.config, open_worker_dialog_tables(context))
     assert worker.features[CallTracker].dialog_tracker.store.version_clock is worker.record_version_clock
 
 
