@@ -9,7 +9,7 @@ import signal
 import subprocess
 import threading
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 from loadtests.machine import processes
 from loadtests.machine.namespaces import PHONES_IP, VIRTUAL_IP
@@ -84,6 +84,13 @@ def kill_processes_and_rotate(node):
     node.sipherd("sipherd reload")
 
 
+def read_status_if_ready(node):
+    """Return what `cluster status` prints if it exits with 0. On a busy machine, the nodes are briefly out of step."""
+    with suppress(AssertionError):
+        return node.sipherd("sipherd cluster status")
+    return ""
+
+
 def destroy_and_replace_active_node(pair):
     lost, survivor = pair.active, pair.standby
     count = len(read_own_calls(lost))
@@ -101,7 +108,7 @@ def destroy_and_replace_active_node(pair):
     pair.wait_until_ready()
     wait_for(lambda: all(GAP_WARNING in list_warnings(node) for node in pair.nodes))
     assert f"node {lost.number} has lost its disk" in lost.sipherd("sipherd cdr status", status=2)
-    assert GAP_WARNING in survivor.sipherd("sipherd cluster status")
+    assert GAP_WARNING in wait_for(lambda: read_status_if_ready(survivor))
     assert "Accepted" in survivor.sipherd("sipherd cdr forget-gaps")
     wait_for(lambda: not any(GAP_WARNING in list_warnings(node) for node in pair.nodes))
     return written

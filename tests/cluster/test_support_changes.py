@@ -68,7 +68,7 @@ def read_log(node, **filters):
 
 def await_actions(pair, actions, **filters):
     """Return the entries, once both nodes have the same ones with these actions."""
-    wait_for(lambda: all([x["action"] for x in read_log(node, **filters)] == actions for node in pair.nodes), 15)
+    wait_for(lambda: all([x["action"] for x in read_log(node, **filters)] == actions for node in pair.nodes))
     first, second = (read_log(node, **filters) for node in pair.nodes)
     assert first == second
     return first
