@@ -104,3 +104,5 @@ def test_every_case_of_the_interfaces_benchmark_gets_its_result(interface):
     report = run("speed.interfaces", "--interfaces", interface, "--sizes", 1_500, "--rounds", 1, "--quiet-s", 0.05)
     assert report["failures"] == []
     assert len(report["rows"]) > 5
+    if interface == "pair":
+        assert report["rows"]["pair: an empty peer joins"]["1500"]["cpu_ms"] > 0
