@@ -217,8 +217,9 @@ class ProvisioningSyncState:
         if not names <= self._scanned_row_ranges_by_table.keys():
             return NamedChanges([], False)
         for name in names:
-            keys = {record_id_for_key(name, each[name]): each[name] for each in candidates if name in each}
-            records += self._record_changes_of_keys(self.provisioned_tables_by_name[name], keys, now_ms)
+            table = self.provisioned_tables_by_name[name]
+            keys = table.index_keys(each[name] for each in candidates if name in each)
+            records += self._record_changes_of_keys(table, keys, now_ms)
         # Another tool may have stored a domain in capitals, which gives the record another key.
         is_complete = all(
             names.isdisjoint(each) or any(record_id_for_key(x, key) in states.get(x, ()) for x, key in each.items())
