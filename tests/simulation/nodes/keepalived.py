@@ -94,9 +94,7 @@ class Keepalived:
             if _SENDS_LAST_ADVERT:
                 self._advertise(self._priority)
             self._enter(_State.BACKUP)
-        elif (
-            self._state is _State.MASTER and priority
-        ):  # the priority 0 of a node that resigns causes no gratuitous ARP
+        elif self._state is _State.MASTER and priority:  # a resignation (priority 0) causes no gratuitous ARP
             self._announce("garp_lower_prio_repeat")
             self._repeat_at = now + int(_SETTINGS["garp_lower_prio_delay"])
 
