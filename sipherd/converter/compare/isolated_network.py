@@ -27,6 +27,8 @@ from sipherd.converter.compare.scenarios import PHONE_HOSTS, SIP_PORT, CapturedM
 # With its own PID namespace, the kernel kills all servers when this process exits.
 _UNSHARE_COMMAND: Final = "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 START_TIMEOUT_S: Final = 20.0
+_MAX_BUSY_S: Final = 10.0
+_BUSY_POLL_INTERVAL_S: Final = 0.02
 RECEIVE_BUFFER_BYTES: Final = 65_535
 ResultT = TypeVar("ResultT")
 
@@ -65,18 +67,27 @@ class SimulatedPeerSockets:
         self.selector.register(connection, selectors.EVENT_READ, (flow, bytearray()))
 
     def receive(self, wait_s: float) -> list[CapturedMessage]:
-        """Return the SIP messages that arrive until none has come for `idle_timeout_s`. Wait up to
-        `wait_s` for the first one, and stop collecting after about `wait_s` plus 3 seconds.
+        """Return the SIP messages that arrive until the server is idle, and none has come for `idle_timeout_s`.
+
+        Wait up to `wait_s` for the first one, and stop collecting after about `wait_s` plus 3 seconds.
         """
         found: list[CapturedMessage] = []
         start = time.monotonic()
         while time.monotonic() < start + wait_s + 3 and (
-            ready := self.selector.select(self.idle_timeout_s if found else max(wait_s, self.idle_timeout_s))
+            ready := self._select(self.idle_timeout_s if found else max(wait_s, self.idle_timeout_s))
         ):
             for flow, data in (item for key, _ in ready for item in self._read_ready_socket(key)):
                 with suppress(BadMessage):  # such as a keepalive
                     found.append(CapturedMessage(flow, parse(data).data, time.monotonic() - start))
         return found
+
+    def _select(self, timeout_s: float) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait for readable sockets. Silence does not count while the server still works, or waits for a CPU."""
+        ready = self.selector.select(timeout_s)
+        deadline = time.monotonic() + _MAX_BUSY_S
+        while not ready and timeout_s and time.monotonic() < deadline and _is_server_busy():
+            ready = self.selector.select(_BUSY_POLL_INTERVAL_S)
+        return ready or self.selector.select(0)
 
     def _read_ready_socket(self, key: selectors.SelectorKey) -> Iterator[tuple[TransportFlow, bytes]]:
         source = cast("socket.socket", key.fileobj)
@@ -107,6 +118,16 @@ class SimulatedPeerSockets:
 
 
 _HEADERS_WITH_CONTENT_LENGTH_PATTERN: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
+
+
+def _is_server_busy() -> bool:
+    """Return True if another process of this PID namespace is runnable or waits for a disk."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has exited
+            states = (each.read_bytes().rpartition(b") ")[2][:1] for each in process.glob("task/*/stat"))
+            if process.name != str(os.getpid()) and any(state in (b"R", b"D") for state in states):
+                return True
+    return False
 
 
 @contextmanager
