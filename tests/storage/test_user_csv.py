@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import cProfile
 import csv
+import gc
 import hashlib
 import io
 import re
@@ -366,6 +367,7 @@ def test_import_keeps_less_than_a_kilobyte_and_a_half_for_each_row(db, monkeypat
 
     def measure_peak(first: int, count: int) -> int:
         content = HEADER + "".join(f"user{n},example.com,secret-{n}\n" for n in range(first, first + count))
+        gc.collect()  # otherwise the peak depends on when earlier tests make the collector run
         tracemalloc.start()
         try:
             assert f"{count} added" in db.load(content)[0]
@@ -373,7 +375,7 @@ def test_import_keeps_less_than_a_kilobyte_and_a_half_for_each_row(db, monkeypat
         finally:
             tracemalloc.stop()
 
-    db.load(PLAIN)  # imports the modules
+    measure_peak(0, 300)  # imports the modules
     assert measure_peak(1_000, 1_300) - measure_peak(5_000, 300) < 1_000 * 1_500
 
 

@@ -48,6 +48,7 @@ def import_csv(
                 return
             committed.append(CommittedChange.from_changes(changes))
     finally:
+        del records  # applying the import needs as much memory again
         if committed:  # even if a later database has failed
             _apply_import(config, send, committed[0])
 
