@@ -20,6 +20,9 @@ class OutageProbe:
     The call counts as up once the gateway that bills it has confirmed it, or else all parties have. A phone's 481 ends
     it. A gateway's 481 alone does not, because some gateways respond so in a live call.
 
+    Phones such as baresip accept OPTIONS without looking for its dialog. A phone that accepts it therefore also gets an
+    empty INFO (RFC 2976 §2.2), of whose responses only a 481 counts.
+
     Args:
         client: Sends the requests.
         has_missed_phone: Returns True if a phone's failure status may come from another device.
@@ -43,13 +46,26 @@ class OutageProbe:
         parties = [party for party in (callee, callee.other) if party.is_in_call]
         self._party_count = len(parties)
         for party in parties:
-            if cseq := party.update(allocate_cseq):
-                self._client.send(DialogRequest(party, "OPTIONS", cseq, partial(self._on_status, party.reference)))
+            self._send(party, "OPTIONS", self._on_options_status)
 
-    def _on_status(self, reference: CallPartyReference, status: int) -> None:
-        party = self._client.load_owned_party(reference)
-        if party is None:
-            return
+    def _send(self, party: Party, method: str, on_status: Callable[[Party, int], None]) -> None:
+        def report(reference: CallPartyReference, status: int) -> None:
+            if (current := self._client.load_owned_party(reference)) is not None:
+                on_status(current, status)
+
+        if cseq := party.update(allocate_cseq):
+            self._client.send(DialogRequest(party, method, cseq, partial(report, party.reference)))
+
+    def _on_options_status(self, party: Party, status: int) -> None:
+        if _confirms_call(status) and not party.is_gateway() and party.dialog.is_live:
+            self._send(party, "INFO", partial(self._on_info_status, status))
+        else:
+            self._record(party, status)
+
+    def _on_info_status(self, options_status: int, party: Party, status: int) -> None:
+        self._record(party, status if status == STATUS_NO_SUCH_DIALOG else options_status)
+
+    def _record(self, party: Party, status: int) -> None:
         if status >= 300 and not party.is_gateway() and self._has_missed_phone(party, status):
             status = STATUS_TIMEOUT
         self._results.append((party, status))

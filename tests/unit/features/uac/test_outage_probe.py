@@ -51,6 +51,21 @@ def test_gateway_that_rejects_options_in_a_live_call_is_billed_until_it_accepts_
     assert round(build_cdr(node.record)["duration"]) == TALK_S + OUTAGE_S + LATER_S
 
 
+@pytest.mark.parametrize("info_status", [200, 405, 481, 488, 500])
+def test_phones_that_accept_any_options_lose_their_call_only_by_a_481_to_info(tmp_path, info_status):
+    node, _, _ = survive_outage(tmp_path, "bob")
+    for probe in requests(node.advance(0), "OPTIONS"):
+        (info,) = requests(node.answer(probe, 200), "INFO")
+        byes = requests(node.answer(info, info_status), "BYE")
+    for bye in byes:
+        node.answer(bye, 481)
+    if info_status == 481:
+        assert round(build_cdr(node.record)["duration"]) == TALK_S
+    else:
+        assert node.dialog.is_live
+        assert not Outage(node.world.dialog_table).is_unverified(node.dialog)
+
+
 def survive_outage(tmp_path, user):
     """Return a node that is probing its call after an outage, with the callee's INVITE and the caller's 200."""
     node = Node(tmp_path)
