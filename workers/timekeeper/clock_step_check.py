@@ -1,6 +1,7 @@
 """Corrects the deadlines of the calls after a step of the system clock.
 
-They are wall clock times. A step forward would end every ringing call, and a step back would suspend all pings.
+They are wall clock times. A step forward would end every ringing call, and a step back would suspend all pings
+and delay the CDRs.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class ClockStepCheck:
 def _reschedule(call: Dialog) -> bool:
     store, previous = call.store, call.next_check_at
     if not call.is_live or call.has_flag(FLAG_END_REQUESTED):
-        return False
+        call.next_check_at = min(previous, store.wall)
+        return call.next_check_at != previous
     has_renewal = bring_renewal_forward(call, store.wall)
     if call.state <= DialogState.EARLY:
         call.next_check_at = store.wall + store.rules.setup_timeout_s

@@ -27,7 +27,7 @@ cdef class DialogExpirySweep(DialogSweep):
     cpdef on_ongoing_dialog_timer(self, Dialog dialog)
     @cython.locals(dialogs=list, dialog=Dialog, shards=CallIdToWorkerMap)
     cdef _report_routine_dialogs(self)
-    @cython.locals(store=DialogStore)
+    @cython.locals(store=DialogStore, now="long long")
     cpdef clean_up_ended_dialog(self, Dialog dialog)
     @cython.locals(dialog=Dialog, lines=list)
     cdef bint _finalize_dialogs(self, list ended) except -1

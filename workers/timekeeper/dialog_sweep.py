@@ -16,6 +16,7 @@ from typing import Final
 import orjson
 
 from proxy.dialog.billing.call_detail import format_cdr
+from proxy.dialog.billing.call_end import CallEnd
 from proxy.dialog.billing.ended_call import add_gateway_calls, awaits_media_statistics
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import (
@@ -113,12 +114,15 @@ class DialogExpirySweep(DialogSweep):
         has cleanup to do, notify the worker instead.
         """
         store = self._dialog_store
-        is_removable = is_dialog_removable(dialog, store.wall, store.rules.ended_dialog_retention_s)
+        now = store.wall
+        if dialog.ended_ms > store.wall_ms:  # the system clock has been set back since the call's end
+            now += (CallEnd.from_record(dialog).clock_step_ms - store.clock_step_ms()) // 1_000
+        is_removable = is_dialog_removable(dialog, now, store.rules.ended_dialog_retention_s)
         if is_removable and dialog.has_flag(BYE_PENDING_FLAGS):
-            is_removable = not may_phone_reconnect(dialog, store.wall, store.rules.timer_settings)
+            is_removable = not may_phone_reconnect(dialog, now, store.rules.timer_settings)
         if is_removable and dialog.has_flag(FLAG_HAS_BRIDGE_STATE):
             is_removable = not is_bridged_call_left_up(self.dialog_tracker, dialog)
-        if self._event_history_writer is not None and not awaits_media_statistics(dialog, store.wall):
+        if self._event_history_writer is not None and not awaits_media_statistics(dialog, now):
             self._event_history_writer.record_ended_call(dialog, is_removable)
         if is_removable:
             self._ended_dialogs.append(dialog)

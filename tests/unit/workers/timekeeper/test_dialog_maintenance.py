@@ -154,6 +154,18 @@ def test_clock_step_ends_no_ringing_call_and_suspends_no_ping(node, step_s):
     assert due_keepalive_method(pinged.callees[0], now + 30, DialogTimerSettings()) == "OPTIONS"
 
 
+def test_step_back_does_not_delay_the_cdr_of_a_call_that_has_just_ended(node):
+    call = start_pinged_call(node)
+    node.tracker.store.set_time((NOW + 2) * 1_000, 2.0)
+    assert call.on_bye_response(2, 200)
+    counts = []
+    for seconds in (3, 6, 7):
+        node.timekeeper.tick(float(seconds), (NOW - 3_600 + seconds) * 1_000)
+        counts.append(node.table.count)
+    assert counts == [1, 1, 0]
+    assert orjson.loads(node.context.config.dialog.cdr_file.read_bytes())["duration"] == 2
+
+
 def test_call_that_spans_a_step_back_during_a_stop_is_pinged_and_billed(node):
     call, now = start_pinged_call(node), NOW - 3_600
     node.tick(10)
