@@ -46,7 +46,9 @@ def test_script_writes_the_latest_priority(tmp_path, health_line, priority):
     for installed, local_path in (("/opt/sipherd/bin/sipherd", server), ("/run/sipherd-health", health)):
         assert installed in text
         text = text.replace(installed, str(local_path))
-    subprocess.run(["sh", "-c", text, "tell-keepalived", "-c", "FILE"], check=True, timeout=30)
+    command = ["sh", "-c", text, "tell-keepalived", "-c", "FILE"]
+    journal = subprocess.run(command, check=True, timeout=30, capture_output=True, text=True).stderr
+    assert journal.splitlines()[-1] == f"priority {priority}: {health_line.splitlines()[-1].split(' ', 2)[2]}"
     assert health.read_text() == f"{priority}\n"
     assert (tmp_path / "words").read_text() == "health -c FILE --watch --priority\n"
 

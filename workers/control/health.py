@@ -247,11 +247,13 @@ def is_server_frozen(directory: Path) -> bool:
     now_ms, supervisor = monotonic_ms(), sources.process_table.read_row(0)
     if not _workers_frozen_for_ms(sources, _heartbeat_ages_ms(sources, now_ms), now_ms):
         return False
-    state = _process_state(supervisor.pid)
-    is_supervisor_silent = (
-        _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
-    )
-    return state == _PROCESS_STATE_STOPPED or (is_supervisor_silent and state != _PROCESS_STATE_RUNNABLE)
+    return _process_state(supervisor.pid) == _PROCESS_STATE_STOPPED or _is_supervisor_hung(supervisor, now_ms)
+
+
+def _is_supervisor_hung(supervisor: ProcessRow, now_ms: int) -> bool:
+    """Return True if the supervisor is silent and not runnable. On a busy machine, an upgrade takes long to load."""
+    is_silent = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
+    return is_silent and _process_state(supervisor.pid) != _PROCESS_STATE_RUNNABLE
 
 
 def _process_state(pid: int) -> bytes:
@@ -305,8 +307,7 @@ def _not_serving_reason(sources: HealthCheckInputs, now_ms: int) -> str:
     if longest_age_ms >= _WORKER_HUNG_AFTER_MS:
         role = sources.process_table.read_row(FIRST_WORKER_PROCESS_TABLE_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest_age_ms / 1_000:.1f} s"
-    supervisor = sources.process_table.read_row(0)
-    if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS:
+    if _is_supervisor_hung(sources.process_table.read_row(0), now_ms):
         return "the supervisor is frozen, so crashed processes are not restarted"
     return database_not_loaded_reason(sources)
 

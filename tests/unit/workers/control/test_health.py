@@ -115,7 +115,7 @@ def test_a_server_serves_once_a_worker_does(context, pages):
     assert status_and_reason(pages) == (1, "not serving: the server is stopping")
 
 
-def test_missing_heartbeats_are_reported(pages):
+def test_missing_heartbeats_are_reported(pages, monkeypatch):
     # a draining worker gets no new traffic, so its state is irrelevant
     leaving = FIRST_WORKER_PROCESS_TABLE_ROW + 2
     (pages.worker_table.init_slot(2, 1, WorkerCommand.DRAIN), pages.worker_table.report_phase(2, WorkerPhase.SERVING))
@@ -134,7 +134,10 @@ def test_missing_heartbeats_are_reported(pages):
     for index in (0, 1):
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW + 10_400)
     assert status_and_reason(pages, 10_399)[0] == 0
+    monkeypatch.setattr(health, "_process_state", lambda _: b"S")
     assert "the supervisor is frozen" in status_and_reason(pages, 10_400)[1]
+    monkeypatch.setattr(health, "_process_state", lambda _: b"R")  # it loads an upgrade on a busy machine
+    assert status_and_reason(pages, 10_400)[0] == 0
 
 
 def test_workers_count_at_any_position_and_supervisor_from_first_beat(pages):
