@@ -16,7 +16,10 @@ import pytest
 import zmq
 
 from loadtests.machine.processes import signal_tree
+from loadtests.phones.credentials import Credentials
+from loadtests.phones.phone import Phone
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
+from proxy.features.auth.throttle import PER_USER_AND_HOST
 from tests.process.cluster_harness import (
     Pair,
     are_equal,
@@ -474,6 +477,24 @@ def test_provisioned_rows_replicate_and_take_effect(make_server):
     other.start()
     wait_for(lambda: sql(one, users) == [("alice", "changed")], 60)
     wait_for(lambda: not sql(other, "SELECT * FROM domain") and not domains(other), 60)
+
+
+def test_new_node_rejects_no_password_before_it_has_seen_its_peer(make_server):
+    def register_as(name: str) -> int:
+        with Phone(name, ("127.0.0.1", new.port)) as phone:
+            return phone.send_request_with_digest_auth("REGISTER", "", Credentials(name, "secret")).status
+
+    pair = Pair(make_server)
+    one, new = (pair.node(number, pair.url(3 - number), PROVISIONED_SETTINGS) for number in (1, 2))
+    for node in (one, new):
+        create_tables(url(node))
+    add_user(url(one), "alice", "example.com", "example.com", "secret")
+    new.start()
+    wait_for(lambda: register_as("bob") == 503)
+    assert [register_as("alice") for _ in range(PER_USER_AND_HOST.burst)] == [503] * PER_USER_AND_HOST.burst
+    one.start()
+    wait_for(lambda: register_as("alice") == 200, 60)
+    wait_for(lambda: register_as("carol") == 401)
 
 
 def test_new_node_is_not_ready_before_it_has_the_users(make_server):

@@ -66,7 +66,7 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.setup import describe_missing_sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
-from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker
+from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker, publish_wait_for_users
 from workers.storage.user_watch import UserWatch
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
@@ -342,6 +342,8 @@ class StorageProcess:
                 if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
+            may_lack_rows = not self.provisioning_replicator.has_compared_rows
+            publish_wait_for_users(self.process_context, self.database_set, may_lack_rows)
             self.publish_status()
         has_more = (
             self.user_cache_verifier.tick(int(time.time()))

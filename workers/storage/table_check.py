@@ -9,7 +9,7 @@ from typing import Any, Final
 from sqlalchemy import Select, Table, false, literal_column, quoted_name, select
 from sqlalchemy import table as table_clause
 
-from proxy.shm.node_health import USES_SUBSCRIBER_DB_KEY, read_health_indicator
+from proxy.shm.node_health import AWAITS_USERS_KEY, USES_SUBSCRIBER_DB_KEY, publish_health_value, read_health_indicator
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
@@ -23,6 +23,7 @@ from workers.storage.subscribers import describe_missing_column
 
 _TABLE_CHECK_INTERVAL_S: Final = 10.0
 _CHECK_INTERVAL_AFTER_FAILURE_S: Final = 1.0  # while a table is missing or a query has failed
+_ANY_USER_QUERY: Final = select(schema.subscriber_table.c.username).limit(1)
 # Only some policies use these tables, so they are checked after a query has failed.
 _OPTIONAL_TABLE_BY_QUERY_KIND: Final[dict[int, Table]] = {
     QueryKind.SUBSCRIBER: schema.subscriber_table,
@@ -61,6 +62,17 @@ class PolicyTableChecker:
             yield f"the database lacks the table {name}, which the policy queries", query
         if tables.has_user_settings:
             yield describe_missing_column("settings", "TEXT"), select(schema.subscriber_table.c.settings)
+
+
+def publish_wait_for_users(process_context: ChildProcessContext, databases: DatabaseSet, may_lack_rows: bool) -> None:
+    """Tell the workers whether this node has no user only because it has not reached a peer yet.
+
+    They then respond 503, because many phones stop trying after their correct password has got a 401.
+    """
+    indicators = process_context.tables.periodic_task_runs
+    is_waiting = may_lack_rows and bool(read_health_indicator(indicators, USES_SUBSCRIBER_DB_KEY))
+    with suppress(DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
+        publish_health_value(indicators, AWAITS_USERS_KEY, is_waiting and not databases.fetch_rows(_ANY_USER_QUERY))
 
 
 def _can_run(databases: DatabaseSet, query: Select[Any]) -> bool:

@@ -36,7 +36,7 @@ from proxy.features.auth.user_queries import (
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.services import PolicyServices
 from proxy.shm.database_table_cache import DatabaseRow, pack_row_chunk, unpack_rows
-from proxy.shm.node_health import STORED_HASHES_KEY, publish_health_value, read_health_indicator
+from proxy.shm.node_health import AWAITS_USERS_KEY, STORED_HASHES_KEY, publish_health_value, read_health_indicator
 from proxy.storage.queries import QueryKind, QueryStatus
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
@@ -186,6 +186,9 @@ class AuthDataLoader:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         if self._trunks is not None:
             self._trunks.refresh()
+        if (user_lookup := self.worker.features.get(UserLookup)) is not None:
+            indicators = self.process_context.tables.periodic_task_runs
+            user_lookup.awaits_users = bool(read_health_indicator(indicators, AWAITS_USERS_KEY))
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_cached_database_table(list_id)
             is_new = shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]

@@ -882,7 +882,11 @@ async def _verify_stored_password(
     if auth.should_refetch_user(credentials, domain):
         user = await _authenticate_user(request, auth, credentials, domain, True)
     if user is None and not _is_replied_or_passed_to_other_worker(request):
-        auth.report_auth_failure(request, credentials, auth._cached_subscriber(credentials, domain))
+        subscriber = auth._cached_subscriber(credentials, domain)
+        if auth.user_lookup.awaits_users and subscriber.lookup_status != RESULT_FOUND:
+            _reply_auth_unavailable(request)
+        else:
+            auth.report_auth_failure(request, credentials, subscriber)
     return user
 
 
