@@ -7,6 +7,7 @@ does nothing in the server, or if standard error is no terminal.
 from __future__ import annotations
 
 import io
+import os
 import sys
 import threading
 import time
@@ -124,8 +125,8 @@ def hiding_progress() -> AbstractContextManager[None]:
 
 @contextmanager
 def showing_progress(title: str, clock: Callable[[], float] = time.monotonic) -> Iterator[ProgressLine | None]:
-    """Show a line on standard error once a block has taken two seconds. Yield None if that is no terminal."""
-    if sys.stderr is None or not sys.stderr.isatty():
+    """Show a line on standard error once a block has taken two seconds. Yield None if it cannot be erased."""
+    if sys.stderr is None or not sys.stderr.isatty() or os.environ.get("TERM") == "dumb":
         yield None
         return
     line, has_ended = ProgressLine(title, sys.stderr, clock), threading.Event()

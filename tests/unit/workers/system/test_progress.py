@@ -36,6 +36,7 @@ class Clock:
 @pytest.fixture(autouse=True)
 def only_the_test_draws(monkeypatch):
     monkeypatch.setattr(progress, "_REDRAW_INTERVAL_S", 3_600)
+    monkeypatch.setenv("TERM", "xterm")
 
 
 @contextmanager
@@ -98,8 +99,10 @@ def test_file_gets_only_the_output_even_if_the_command_fails():
     assert (file.getvalue().decode(), terminal.screen) == ("müller", [""])
 
 
-def test_log_gets_no_progress():
-    log = io.BytesIO()
+@pytest.mark.parametrize(("stream_class", "term"), [(io.BytesIO, "xterm"), (Terminal, "dumb")])
+def test_log_gets_no_progress(monkeypatch, stream_class, term):
+    log = stream_class()
+    monkeypatch.setenv("TERM", term)
     with standard_streams(Terminal(), log), showing_progress("sipherd x") as line:
         report_progress("reading line", 1, 2)
     assert (line, log.getvalue()) == (None, b"")
