@@ -90,6 +90,7 @@ def _build_dialect_insert(table: Table, dialect: str) -> sqlite.Insert | postgre
     return sqlite.insert(table)
 
 
+@cache
 def build_upsert_keeping_newer_row(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
     table = version_column.table

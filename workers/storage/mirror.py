@@ -26,7 +26,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlSchemaMismatch, SqlStatementRejected
 from workers.storage.mirrored_table import MirroredTable
-from workers.storage.row_writer import DELETE_CHUNK_ROWS, BulkRowUpserter, dialect_family, split_into_write_chunks
+from workers.storage.row_writer import DELETE_CHUNK_ROWS, dialect_family, split_into_write_chunks, upsert_rows
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
@@ -148,7 +148,6 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
         self._is_version_column_binary = isinstance(self.version_column.marker_prefix, bytes)
-        self._row_upserter = BulkRowUpserter(self.version_column, database.engine.dialect)
         self._delete_statement = delete_row_unless_newer(self.version_column, dialect_family(database.engine.dialect))
 
     # -- Implemented by subclasses ---------------------------------------------------------------
@@ -305,7 +304,7 @@ class SqlMirror(MirroredTable[CachedRowVersionsOfAor]):
         for chunk in split_into_write_chunks(batch.rows_to_delete, DELETE_CHUNK_ROWS):
             connection.execute(self._delete_statement, chunk)
         if batch.rows_to_upsert:
-            self._row_upserter.upsert_rows(connection, batch.rows_to_upsert)
+            upsert_rows(connection, self.version_column, batch.rows_to_upsert)
 
     def _record_version_as_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"

@@ -7,11 +7,24 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple
 
-from sqlalchemy import Connection, Integer, TableClause, and_, bindparam, column, func, insert, inspect, select, update
+from sqlalchemy import (
+    Connection,
+    Insert,
+    Integer,
+    TableClause,
+    and_,
+    bindparam,
+    column,
+    func,
+    insert,
+    inspect,
+    select,
+    update,
+)
 from sqlalchemy import delete as delete_from
 from sqlalchemy import table as table_clause
 
@@ -112,7 +125,7 @@ class ReplicatedSqlTable:
         self.columns = [item for item in columns if item in key or item not in identity or not self._has_integer_key]
         self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
-        self._insert = insert(self._table)
+        self._insert = _build_insert(name, tuple(columns))
         c = self._table.c
         self._all_rows_query = select(*(c[item] for item in (*identity, *self.columns)))
         self._named_rows_query = self._all_rows_query.where(c[key[0]].in_(bindparam("names", expanding=True)))
@@ -313,6 +326,12 @@ class ReplicatedSqlTable:
             connection.execute(update(self._table).where(self._row_match_condition), changed)
         if new_rows:
             execute_for_rows(connection, self._insert, new_rows)
+
+
+@lru_cache
+def _build_insert(name: str, columns: tuple[str, ...]) -> Insert:
+    """Return the same statement for each scan of a table, so that it is compiled once."""
+    return insert(table_clause(name, *map(column, columns)))
 
 
 def hash_rows(rows: Sequence[Sequence[Any]]) -> array[int]:

@@ -20,21 +20,11 @@ _CACHED_STATEMENTS: Final = 32
 RowT = TypeVar("RowT")
 
 
-class BulkRowUpserter:
-    """Inserts or updates many rows of one SQL table at once. A stored row with a newer version is
-    left alone. The statement is compiled only once, for the given SQL dialect.
-    """
-
-    def __init__(self, rows: statements.VersionColumn, dialect: Dialect) -> None:
-        self._sql, names = compile_positional(
-            statements.build_upsert_keeping_newer_row(rows, dialect_family(dialect)), dialect
-        )
-        self._sql_parameter_getter = itemgetter(*names)
-
-    def upsert_rows(self, connection: Connection, rows: Sequence[LocationRow]) -> None:
-        """Insert the rows, or update the existing rows with the same keys."""
-        for chunk in split_into_write_chunks(rows):
-            connection.exec_driver_sql(self._sql, [self._sql_parameter_getter(row) for row in chunk])
+def upsert_rows(connection: Connection, version_column: statements.VersionColumn, rows: Sequence[LocationRow]) -> None:
+    """Insert rows, or update those with the same keys. A stored row with a newer version is left alone."""
+    statement = statements.build_upsert_keeping_newer_row(version_column, dialect_family(connection.dialect))
+    for chunk in split_into_write_chunks(rows):
+        execute_for_rows(connection, statement, chunk)
 
 
 class BulkContactRefresher:
@@ -60,12 +50,12 @@ class BulkContactRefresher:
 
 
 def execute_for_rows(connection: Connection, statement: ClauseElement, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Execute a statement for rows with the same keys, whose values need no conversion for the driver.
+    """Execute a statement for rows with the same two or more keys, whose values need no conversion for the driver.
 
     SQLAlchemy's own processing of each row takes longer than SQLite's insert. Pass the same `statement` every time.
     """
     sql, names = _compile_for_keys(statement, connection.dialect, tuple(rows[0]))
-    connection.exec_driver_sql(sql, [tuple(map(row.__getitem__, names)) for row in rows])
+    connection.exec_driver_sql(sql, [*map(itemgetter(*names), rows)])
 
 
 @lru_cache(_CACHED_STATEMENTS)

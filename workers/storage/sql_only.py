@@ -40,7 +40,7 @@ from workers.storage.database_clock import DatabaseClock
 from workers.storage.database_set import DatabaseSet
 from workers.storage.mirror import default_domain_for_location_rows, default_sip_domain, unix_time_to_record_version
 from workers.storage.query_handlers import StorageQueryHandler
-from workers.storage.row_writer import BulkRowUpserter, dialect_family
+from workers.storage.row_writer import dialect_family, upsert_rows
 from workers.system.clocks import wall_ms
 from workers.tables.location import create_process_local_location_table
 from workers.tables.users import DOMAIN_CACHED_TABLE_ID
@@ -67,7 +67,6 @@ class SqlOnlyRegistrar:
         self.apply_settings()
         self.contacts_query = statements.select_user_contacts(for_update=False)
         self.contacts_query_with_row_lock = statements.select_user_contacts(for_update=True)
-        self.row_upserter_by_sql_dialect: dict[str, BulkRowUpserter] = {}
         self.time_converter_by_sql_dialect: dict[str, DatabaseClock] = {}
         # for the rows that were read last
         self.preserved_opensips_column_values = OpensipsColumnCache()
@@ -216,13 +215,8 @@ class SqlOnlyRegistrar:
             kind = dialect_family(connection.dialect)
             connection.execute(statements.delete_row_unless_newer(statements.LOCATION_VERSION_COLUMN, kind), deletions)
         if change.rows_to_write:
-            dialect = connection.dialect
-            if dialect.name not in self.row_upserter_by_sql_dialect:
-                self.row_upserter_by_sql_dialect[dialect.name] = BulkRowUpserter(
-                    statements.LOCATION_VERSION_COLUMN, dialect
-                )
             rows = [ascii_only_row(row) for row in change.rows_to_write] if ascii_only else change.rows_to_write
-            self.row_upserter_by_sql_dialect[dialect.name].upsert_rows(connection, rows)
+            upsert_rows(connection, statements.LOCATION_VERSION_COLUMN, rows)
 
     def remove_bindings(self, aor: bytes, is_selected: Callable[[Binding], bool], now_ms: int) -> bool:
         """Delete the rows of an AoR's selected live bindings; return False if there is none."""
