@@ -249,6 +249,7 @@ FIREWALL_FAULTS: Final[dict[str, Fault]] = {
     "no-vrrp": _filter_both(*_VRRP),
     "no-replication": _filter_both(*_REPLICATION),
     "no-heartbeats": _filter_both(*_HEARTBEATS),
+    "neither": _filter_both(*_VRRP, *_REPLICATION),
     "sip-only": _filter_both(*_VRRP, *_REPLICATION, *_HEARTBEATS),
     "office-switch": _reboot_office_switch,
 }
