@@ -260,6 +260,7 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
 
 
 def _open_at_startup(context: TableSetupContext, file: SharedFileSpec) -> object:
+    """Open or create a file. Its header reaches the disk first, so that a power cut leaves it valid and marked open."""
     opened = file.startup_opener(context)
     if file.is_persistent and opened is not None:
         sync_header(context.directory / file.file_name)
