@@ -168,6 +168,8 @@ class FakeWebServers(HttpLookupClient):
 class KitServices(FakeServices):
     """The stand-ins of a `PolicyKit` for the database, web servers, tasks, media relays and gateways."""
 
+    gateways: FakeGateways  # created with the first worker
+
     def __init__(
         self,
         config: Config,
@@ -229,7 +231,7 @@ class KitServices(FakeServices):
 
     def connect_gateways(self) -> None:
         """Install the gateways and routes."""
-        if hasattr(self, "gateways"):  # the worker has been replaced
+        if len(self.world.proxy_cores) > 1:  # the worker has been replaced
             self.gateways.install()
         else:
-            self.gateways: FakeGateways = FakeGateways(self.world, self._config.gateways, self._routes)
+            self.gateways = FakeGateways(self.world, self._config.gateways, self._routes)
