@@ -627,7 +627,7 @@ RECORDING_PAUSES: Final = declare_counter("sipherd:recording_pauses")
 MS_UNRECORDED: Final = declare_counter("sipherd:ms_unrecorded")
 """Milliseconds of calls that should have been recorded and were not. It grows during a gap."""
 DATAGRAMS_HELD_WITHOUT_LEASE: Final = declare_counter("sipherd:datagrams_held_for_lease")
-"""Messages that arrived on a virtual IP before its lease. Each waits for up to 1.5 seconds."""
+"""Messages from other machines that reached a virtual IP before its lease. Each waits for up to 1.5 seconds."""
 UNRECORDED_CALLS_ENDED: Final = declare_counter("sipherd:unrecorded_calls_ended")
 """Calls that the server ended because their recording was lost for longer than `max_gap`."""
 HELD_MESSAGES_DROPPED: Final = declare_counter("sipherd:held_messages_dropped")

@@ -5,7 +5,7 @@ from proxy.shm.shared_cluster_state cimport SharedClusterState
 @cython.final
 cdef class LeaseFence:
     cdef SharedClusterState cluster_state
-    cdef object tag_by_listener, on_change
+    cdef object tag_by_listener, on_change, read_own_hosts, own_hosts
     cdef Counters counters
     cdef readonly set closed_listeners
     cdef readonly object held_datagrams

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE, DATAGRAMS_HELD_WITHOUT_LEASE
 from proxy.shm.process_table import Counters
 from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.sip.address import address_from_sockaddr
 from proxy.transaction.layer import QueuedOutgoingDatagram
 from workers.udp.loop_io import IncomingDatagram
 
@@ -19,6 +20,7 @@ class LeaseFence:
     """The listeners that are closed because their sharing tag is not active here.
 
     `on_change` is called after any sharing tag has changed, before the worker handles another message.
+    `read_own_hosts` returns this machine's addresses, as in `Address.host`.
     """
 
     def __init__(
@@ -27,9 +29,12 @@ class LeaseFence:
         tag_by_listener: Mapping[int, bytes],
         counters: Counters,
         on_change: Callable[[], None],
+        read_own_hosts: Callable[[], Container[bytes]],
     ) -> None:
         self.cluster_state, self.tag_by_listener, self.counters = cluster_state, tag_by_listener, counters
         self.on_change = on_change
+        self.read_own_hosts = read_own_hosts
+        self.own_hosts: Container[bytes] = ()
         self.closed_listeners: set[int] = set()
         self.held_datagrams: deque[tuple[float, IncomingDatagram]] = deque()
         self.change_count = -1
@@ -61,14 +66,25 @@ class LeaseFence:
             if datagram[0] not in self.closed_listeners:
                 admitted.append(datagram)
             elif len(held) < _MAX_HELD_DATAGRAMS:
-                held.append((now, datagram))
-                self.counters.add(DATAGRAMS_HELD_WITHOUT_LEASE, 1)  # tells the clusterer that phones reach this node
+                self._hold(datagram, now)
             else:
                 dropped_count += 1
         if dropped_count:
             self.counters.add(DATAGRAMS_DROPPED_WITHOUT_LEASE, dropped_count)
         self.is_restricting = bool(self.closed_listeners or held)
         return admitted
+
+    def _hold(self, datagram: IncomingDatagram, now: float) -> None:
+        """Keep a datagram until the lease arrives, and tell the clusterer if it shows that phones reach this node.
+
+        One from this machine does not. The clusterer's own probe of the virtual IP arrives here just after keepalived
+        has assigned that address.
+        """
+        if not self.held_datagrams:
+            self.own_hosts = self.read_own_hosts()
+        self.held_datagrams.append((now, datagram))
+        if address_from_sockaddr(datagram[1]).host not in self.own_hosts:
+            self.counters.add(DATAGRAMS_HELD_WITHOUT_LEASE, 1)
 
     def filter_outgoing(
         self, outbox: list[QueuedOutgoingDatagram], failed: list[QueuedOutgoingDatagram]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
@@ -27,6 +28,7 @@ from proxy.sip.address import address_from_sockaddr, parse_address
 from proxy.sip.message import parse
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.internal_messages import InternalMessage, worker_index_for_call
+from workers.system.kernel_addresses import read_local_addresses
 from workers.system.kernel_routes import is_local_by_route
 from workers.tables.streams import STREAMS_PROCESS_ROLE_NAME
 from workers.udp.cluster_wait import ClusterWait
@@ -91,7 +93,7 @@ class RequestRecoveryAfterCrash:
         }
         hosts = {number: address.host for number, address in enumerate(worker.server_identity.listeners)}
         tag_by_listener = {number: tag_by_host[host] for number, host in hosts.items() if host in tag_by_host}
-        return LeaseFence(watcher.cluster, tag_by_listener, worker.counters, watcher.poll)
+        return LeaseFence(watcher.cluster, tag_by_listener, worker.counters, watcher.poll, _read_own_hosts)
 
     def create_cluster_wait(self) -> ClusterWait | None:
         """Return what holds the worker back after its start or a pause, or None without a cluster."""
@@ -265,3 +267,9 @@ def _is_process_alive(pid: int) -> bool:
     except PermissionError:
         return True
     return True
+
+
+def _read_own_hosts() -> set[bytes]:
+    with suppress(OSError):
+        return {parse_address(str(each).encode(), 0).host for each in read_local_addresses().list_all_addresses()}
+    return set()

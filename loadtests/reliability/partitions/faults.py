@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -16,6 +18,7 @@ from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes.servers import ServerFailed, wait_until
 from loadtests.reliability.ledger.pair import ROUTER_IP, WITNESS_IP, ActiveStandbyPair, HighAvailabilityNode
 from loadtests.reliability.ledger.setup import NODE_IPS
+from loadtests.reliability.ledger.traffic import VIRTUAL_IP
 from loadtests.reliability.partitions.networks import (
     NETWORKS,
     OFFICE_IPS,
@@ -23,9 +26,11 @@ from loadtests.reliability.partitions.networks import (
     run_nft,
     start_slow_proxy,
 )
+from proxy.constants import SIP_PORT
 
 _ELECTION_POLL_INTERVAL_S: Final = 0.1
 VRRP_ROUTER_FAILOVER_S: Final = 3.0
+_MONITOR_INTERVAL_S: Final = 0.2
 _FLAP_S: Final = 2.0
 _SWITCHOVER_TIMEOUT_S: Final = 30.0
 _SWITCH_TABLE: Final = """table bridge faults {{
@@ -145,6 +150,18 @@ def _filter_both(*rules: str) -> Fault:
     return lambda pair, _node, seconds: pair.filter_frames(pair.nodes, rules, rules, seconds)
 
 
+def _unplug_with_local_monitor(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
+    """Unplug a machine on which a program keeps sending keepalives to the virtual IP."""
+    with pair.network.enter_namespace(node.node_number):
+        monitor = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    with monitor, ThreadPoolExecutor(1) as thread:
+        fault = thread.submit(pair.filter_frames, [node], _ALL, _ALL, seconds)
+        while wait([fault], _MONITOR_INTERVAL_S).not_done:
+            with suppress(OSError):
+                monitor.sendto(b"\r\n\r\n", (VIRTUAL_IP, SIP_PORT))
+        fault.result()
+
+
 def _flap(pair: PartitionedPair, node: HighAvailabilityNode, seconds: float) -> None:
     for _ in range(1 + int(seconds / _FLAP_S / 2)):
         pair.filter_frames([node], _ALL, _ALL, _FLAP_S)
@@ -239,6 +256,7 @@ NODE_FAULTS: Final[dict[str, Fault]] = {
     "lossy": _filter_node(_SOME, _SOME),
     "cluster-link-only": _filter_node(_ALL_BUT_CLUSTER_LINK, _ALL_BUT_CLUSTER_LINK),
     "replication-only": _filter_node(_ALL_BUT_REPLICATION, _ALL_BUT_REPLICATION),
+    "local-monitor": _unplug_with_local_monitor,
     "flapping": _flap,
     "frozen": _freeze,
     "paused": _pause,

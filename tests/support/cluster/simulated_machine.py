@@ -43,6 +43,7 @@ from workers.tables import persistent, shared_files, users
 from workers.tables.file_specs import make_non_persistent_file_spec
 from workers.timekeeper import process as timekeeper
 from workers.udp import process as udp
+from workers.udp import request_recovery
 from workers.udp.datagram_calls import DatagramCalls
 from workers.udp.datagrams import DatagramSocket
 
@@ -188,6 +189,7 @@ class Machine:
                 "list_neighbours": lambda *_: [],
                 "_RESOLVER_FILES": (),
             },
+            request_recovery: {"read_local_addresses": read_addresses},
             network_watch: {
                 "TcpProbe": open_tcp_probe,
                 "ArpProbe": open_probe("ARP"),

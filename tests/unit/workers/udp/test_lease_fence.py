@@ -7,10 +7,12 @@ import pytest
 from proxy.limits.counters import DATAGRAMS_DROPPED_WITHOUT_LEASE, DATAGRAMS_HELD_WITHOUT_LEASE
 from proxy.shm.process_table import ProcessTable
 from proxy.shm.shared_cluster_state import SharedClusterState
+from proxy.sip.address import parse_address
 from workers.runtime.lease_wait import wait_for_lease_after_pauses
 from workers.udp.lease_fence import LeaseFence
 
 VIRTUAL, OWN = 0, 1  # listeners
+PHONE, THIS_MACHINE = (parse_address(host, 5060).sockaddr for host in (b"198.51.100.1", b"192.0.2.10"))
 
 
 @pytest.fixture
@@ -25,13 +27,13 @@ def counters():
 
 @pytest.fixture
 def fence(state, counters):
-    fence = LeaseFence(state, {VIRTUAL: b"vip"}, counters, lambda: None)
+    fence = LeaseFence(state, {VIRTUAL: b"vip"}, counters, lambda: None, lambda: {b"192.0.2.10"})
     fence.follow_sharing_tags()
     return fence
 
 
 def test_datagrams_that_precede_the_lease_are_held_for_a_moment(state, fence, counters):
-    early, late, other = (VIRTUAL, b"early", b""), (VIRTUAL, b"late", b""), (OWN, b"other", b"")
+    early, late, other = (VIRTUAL, PHONE, 0, b"early"), (VIRTUAL, PHONE, 0, b"late"), (OWN, PHONE, 0, b"other")
     assert fence.filter_received([early, other], 10.0) == [other]
     assert fence.filter_received([late] * 1_002, 11.0) == []
     state.set_sharing_tag_state(b"vip", 1, True)
@@ -39,6 +41,14 @@ def test_datagrams_that_precede_the_lease_are_held_for_a_moment(state, fence, co
     assert Counter(fence.filter_received([other], 12.0)) == {late: 999, other: 1}
     assert (counters.get(DATAGRAMS_DROPPED_WITHOUT_LEASE), fence.is_restricting) == (4, False)
     assert counters.get(DATAGRAMS_HELD_WITHOUT_LEASE) == 1_000
+
+
+def test_datagram_from_this_machine_is_held_but_is_no_sign_of_phones(state, fence, counters):
+    probe = VIRTUAL, THIS_MACHINE, 0, b"probe"
+    assert fence.filter_received([probe], 10.0) == []
+    state.set_sharing_tag_state(b"vip", 1, True)
+    fence.follow_sharing_tags()
+    assert (fence.filter_received([], 10.1), counters.get(DATAGRAMS_HELD_WITHOUT_LEASE)) == ([probe], 0)
 
 
 def test_sending_fails_without_the_lease(fence):
