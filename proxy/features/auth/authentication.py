@@ -409,12 +409,12 @@ class Authentication(Feature):
     def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedUserQueryResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
 
-        The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
+        The same sequence of queries is tried as in `_authenticate_user`, but only in the cache and the directory.
         """
         query = self.build_subscriber_query(credentials.username, credentials.realm, domain)
         attempt = 0
         while True:
-            result = self.user_lookup.user_cache.get_result(query.cache_key)
+            result = self.user_lookup.get_last_known(query)
             attempt += 1
             next_query = self.build_next_subscriber_query(credentials, domain, attempt)
             if next_query is None or (result.lookup_status == RESULT_FOUND and not query.full_name):

@@ -135,6 +135,10 @@ class UserLookup:
             return latest
         return None
 
+    def get_last_known(self, query: UserQuery) -> CachedUserQueryResult:
+        """Return what the cache or the directory has for a query, however old it is."""
+        return self._select_latest(query, self.user_cache.get_result(query.cache_key))
+
     def _read_directory(self, query: UserQuery) -> CachedUserQueryResult | None:
         return None if self.directory is None else read_directory_result(self.directory, query)
 
@@ -183,7 +187,7 @@ class UserLookup:
             result = await self.wait_for_result(query)
             if result is not None:
                 return result
-        result, now = self._select_latest(query, self.user_cache.get_result(query.cache_key)), self.worker.wall
+        result, now = self.get_last_known(query), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
         is_usable = self.user_cache.is_fresh(result, now) or self.user_cache.is_usable_while_db_down(result, now)
         return result if is_usable else None

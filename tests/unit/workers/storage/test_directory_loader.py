@@ -18,6 +18,8 @@ from proxy.features.auth.trunk_records import SUMMARY_KEY
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.limits.counters import INVALID_USER_SETTINGS
 from proxy.shm.directory_table import DirectoryTable
+from proxy.sip.digest_algorithms import MD5
+from tests.support.features.digest_auth import AuthWorld, Phone
 from tests.support.storage.sqlite_database import empty_database
 from workers.control.node_warnings import UserDirectoryWatch
 from workers.runtime.user_directory import open_directory_records, open_trunk_records, publish_directory_demand
@@ -179,6 +181,18 @@ def test_outage_just_after_a_scan_drops_only_revoked_credentials(node, monkeypat
     assert all(watch.apply(UserChanges({"subscriber": [["alice", "a"]]}, revocations)))
     node.run(1)
     assert (read_directory_result(node.records, SubscriberQuery(b"alice", b"a", b"a")) is None) == is_revoked
+
+
+@pytest.mark.parametrize("auth", [{"enabled": True}])
+def test_wrong_password_of_a_user_in_the_directory_is_no_unknown_user(node, tmp_path, monkeypatch):
+    (tmp_path / "worker").mkdir()
+    world = AuthWorld(tmp_path / "worker", calculate_ha1=False, algorithms=(MD5,))
+    monkeypatch.setattr(time, "time", lambda: world.worker.wall)
+    node.execute("INSERT INTO subscriber (username, domain, ha1) VALUES ('carol', 'example.com', ?)", "0" * 32)
+    node.run()
+    world.auth.user_lookup.directory = node.records
+    assert Phone(world, b"carol", b"guess").register() == 401
+    assert [fields["reason"] for _, event, fields in world.log.events if event == "login refused"] == ["wrong password"]
 
 
 def test_long_import_does_not_block_the_loader(node):
