@@ -490,11 +490,11 @@ def test_new_node_rejects_no_password_before_it_has_seen_its_peer(make_server):
         create_tables(url(node))
     add_user(url(one), "alice", "example.com", "example.com", "secret")
     new.start()
-    wait_for(lambda: register_as("bob") == 503)
     assert [register_as("alice") for _ in range(PER_USER_AND_HOST.burst)] == [503] * PER_USER_AND_HOST.burst
     one.start()
-    wait_for(lambda: register_as("alice") == 200, 60)
+    wait_for(lambda: sql(new, "SELECT * FROM subscriber"), 60)
     wait_for(lambda: register_as("carol") == 401)
+    wait_for(lambda: register_as("alice") == 200)
 
 
 def test_new_node_is_not_ready_before_it_has_the_users(make_server):

@@ -66,7 +66,7 @@ from workers.storage.row_caches import RowCacheInvalidator
 from workers.storage.setup import describe_missing_sqlite_file
 from workers.storage.shutdown_marker import write_shutdown_marker
 from workers.storage.sql_only import SqlOnlyRegistrar
-from workers.storage.table_check import PolicyTableChecker, RequiredSqlTableChecker, publish_wait_for_users
+from workers.storage.table_check import FirstUserWait, PolicyTableChecker, RequiredSqlTableChecker
 from workers.storage.user_watch import UserWatch
 from workers.system.kernel_addresses import IpAddress, NetlinkAddressWatcher
 from workers.system.priority import use_batch_scheduling
@@ -197,6 +197,7 @@ class StorageProcess:
     def _setup_provisioned_data(self) -> None:
         """Set up the user directory, the replication of provisioned rows, and the check of the policy's tables."""
         self.policy_table_checker = PolicyTableChecker(self.process_context, self.database_set)
+        self.first_user_wait = FirstUserWait(self.process_context, self.database_set)
         reads = self.query_handler.subscriber_reads
         self.directory_loader = DirectoryLoader(self.process_context, self.database_set, reads)
         invalidator = RowCacheInvalidator(self.process_context, self.gateway_loader, self.directory_loader)
@@ -342,8 +343,7 @@ class StorageProcess:
                 if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
-            may_lack_rows = not self.provisioning_replicator.has_compared_rows
-            publish_wait_for_users(self.process_context, self.database_set, may_lack_rows)
+            self.first_user_wait.update(self.provisioning_replicator.has_compared_rows)
             self.publish_status()
         has_more = (
             self.user_cache_verifier.tick(int(time.time()))
@@ -457,6 +457,7 @@ class StorageProcess:
                 self.handler_by_query_kind[query.kind](query)
         if users:  # `request_directory_refresh` promises this order
             self.directory_loader.apply_changes()
+            self.first_user_wait.update(self.provisioning_replicator.has_compared_rows)
         if binding_loads:
             self._handle_binding_loads(binding_loads)
         if users:

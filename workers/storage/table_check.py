@@ -64,15 +64,24 @@ class PolicyTableChecker:
             yield describe_missing_column("settings", "TEXT"), select(schema.subscriber_table.c.settings)
 
 
-def publish_wait_for_users(process_context: ChildProcessContext, databases: DatabaseSet, may_lack_rows: bool) -> None:
-    """Tell the workers whether this node has no user only because it has not reached a peer yet.
+class FirstUserWait:
+    """Tells the workers that a new node has no user only because it has not reached a peer yet.
 
     They then respond 503, because many phones stop trying after their correct password has got a 401.
     """
-    indicators = process_context.tables.periodic_task_runs
-    is_waiting = may_lack_rows and bool(read_health_indicator(indicators, USES_SUBSCRIBER_DB_KEY))
-    with suppress(DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
-        publish_health_value(indicators, AWAITS_USERS_KEY, is_waiting and not databases.fetch_rows(_ANY_USER_QUERY))
+
+    def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
+        self._indicators = process_context.tables.periodic_task_runs
+        self._databases = databases
+        self._is_over = False
+
+    def update(self, has_compared_rows: bool) -> None:
+        """Publish whether the wait continues. It ends for good with the first user, or with a peer's rows."""
+        if self._is_over:
+            return
+        with suppress(DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
+            self._is_over = has_compared_rows or bool(self._databases.fetch_rows(_ANY_USER_QUERY))
+            publish_health_value(self._indicators, AWAITS_USERS_KEY, not self._is_over)
 
 
 def _can_run(databases: DatabaseSet, query: Select[Any]) -> bool:

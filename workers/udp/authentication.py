@@ -186,9 +186,6 @@ class AuthDataLoader:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
         if self._trunks is not None:
             self._trunks.refresh()
-        if (user_lookup := self.worker.features.get(UserLookup)) is not None:
-            indicators = self.process_context.tables.periodic_task_runs
-            user_lookup.awaits_users = bool(read_health_indicator(indicators, AWAITS_USERS_KEY))
         for list_id in QUERY_KIND_BY_CACHED_TABLE_ID:
             shared_lists, list_index = self.tables.locate_cached_database_table(list_id)
             is_new = shared_lists.table_version(list_index) != self.applied_version_by_table[list_id]
@@ -384,6 +381,8 @@ def setup_database_access(
     worker.features[UserLookup] = UserLookup(
         worker, user_cache, ask_policy, partial(send_credentials_to_other_workers, process_context)
     )
+    indicators = process_context.tables.periodic_task_runs
+    worker.features[UserLookup].awaits_users = partial(read_health_indicator, indicators, AWAITS_USERS_KEY)
     trunks = None
     if (records := open_directory_records(process_context)) is not None:
         directory = worker.features[UserDirectory] = UserDirectory(worker, records, send_query, records.use_domain)

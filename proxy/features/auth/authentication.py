@@ -883,7 +883,11 @@ async def _verify_stored_password(
         user = await _authenticate_user(request, auth, credentials, domain, True)
     if user is None and not _is_replied_or_passed_to_other_worker(request):
         subscriber = auth._cached_subscriber(credentials, domain)
-        if auth.user_lookup.awaits_users and subscriber.lookup_status != RESULT_FOUND:
+        if (
+            subscriber.lookup_status != RESULT_FOUND
+            and auth.user_lookup.awaits_users()
+            and not auth.uses_policy_passwords
+        ):
             _reply_auth_unavailable(request)
         else:
             auth.report_auth_failure(request, credentials, subscriber)

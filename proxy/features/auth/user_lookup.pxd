@@ -26,7 +26,7 @@ cdef class UserLookup:
     cdef readonly dict waiters_by_cache_key
     cdef readonly set keys_queried_by_this_worker
     cdef readonly bint is_db_down
-    cdef public bint awaits_users
+    cdef public object awaits_users
     cdef readonly double queries_paused_until
     cdef readonly double last_result_at
     cdef long long second_of_forced_refresh_count

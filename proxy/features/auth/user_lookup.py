@@ -109,7 +109,7 @@ class UserLookup:
         # the keys in `waiters_by_cache_key` that this worker has queried itself
         self.keys_queried_by_this_worker: set[bytes] = set()
         self.is_db_down = False  # True if the database was last seen unresponsive
-        self.awaits_users = False  # True while the database has no user, but a peer's may have them
+        self.awaits_users: Callable[[], int] = lambda: False  # whether this new node has yet to get any user
         self.queries_paused_until = 0.0
         self.last_result_at = -USER_DB_LOOKUP_TIMEOUT_SECONDS
         # the second that `forced_refresh_count` counts forced refreshes for
