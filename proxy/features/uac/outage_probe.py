@@ -49,12 +49,14 @@ class OutageProbe:
             self._send(party, "OPTIONS", self._on_options_status)
 
     def _send(self, party: Party, method: str, on_status: Callable[[Party, int], None]) -> None:
-        def report(reference: CallPartyReference, status: int) -> None:
+        reference = party.reference
+
+        def report(status: int) -> None:
             if (current := self._client.load_owned_party(reference)) is not None:
                 on_status(current, status)
 
         if cseq := party.update(allocate_cseq):
-            self._client.send(DialogRequest(party, method, cseq, partial(report, party.reference)))
+            self._client.send(DialogRequest(party, method, cseq, report))
 
     def _on_options_status(self, party: Party, status: int) -> None:
         if _confirms_call(status) and not party.is_gateway() and party.dialog.is_live:
