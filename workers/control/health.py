@@ -34,6 +34,7 @@ from workers.runtime.health_problems import (
     list_health_problems,
 )
 from workers.system.clocks import monotonic_ms, wall_ms
+from workers.system.process_states import RUNNABLE, STOPPED, read_process_state
 from workers.tables.runtime_dir import is_runtime_dir_in_use
 
 if TYPE_CHECKING:
@@ -59,8 +60,6 @@ _CHECK_TIMEOUT_S: Final = 1.0
 _HEALTH_POLL_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
 _FILE_NAMES: Final = ("processes.table", "workers.table", "storage.state", "cluster.status", "runs.state")
 _STARTING_REASON: Final = "the server is starting"
-_PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
-_PROCESS_STATE_STOPPED: Final = b"T"
 
 
 class HealthStatus(enum.IntEnum):
@@ -247,21 +246,13 @@ def is_server_frozen(directory: Path) -> bool:
     now_ms, supervisor = monotonic_ms(), sources.process_table.read_row(0)
     if not _workers_frozen_for_ms(sources, _heartbeat_ages_ms(sources, now_ms), now_ms):
         return False
-    return _process_state(supervisor.pid) == _PROCESS_STATE_STOPPED or _is_supervisor_hung(supervisor, now_ms)
+    return read_process_state(supervisor.pid) == STOPPED or _is_supervisor_hung(supervisor, now_ms)
 
 
 def _is_supervisor_hung(supervisor: ProcessRow, now_ms: int) -> bool:
     """Return True if the supervisor is silent and not runnable. On a busy machine, an upgrade takes long to load."""
     is_silent = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_AFTER_MS
-    return is_silent and _process_state(supervisor.pid) != _PROCESS_STATE_RUNNABLE
-
-
-def _process_state(pid: int) -> bytes:
-    """Return a process's state letter from /proc, or b"" if it cannot be read."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2][:1]
-    except OSError:
-        return b""
+    return is_silent and read_process_state(supervisor.pid) != RUNNABLE
 
 
 def is_server_stopping(directory: Path) -> bool:

@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar, cast
 from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
 from sipherd.converter.compare.scenarios import PHONE_HOSTS, SIP_PORT, CapturedMessage, TransportFlow
+from workers.system.process_states import RUNNABLE, WAITING_FOR_DISK, read_process_state
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
 _UNSHARE_COMMAND: Final = "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
@@ -124,8 +125,8 @@ def _is_server_busy() -> bool:
     """Return True if another process of this PID namespace is runnable or waits for a disk."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has exited
-            states = (each.read_bytes().rpartition(b") ")[2][:1] for each in process.glob("task/*/stat"))
-            if process.name != str(os.getpid()) and any(state in (b"R", b"D") for state in states):
+            threads = process.glob("task/*") if int(process.name) != os.getpid() else ()
+            if any(read_process_state(int(each.name)) in (RUNNABLE, WAITING_FOR_DISK) for each in threads):
                 return True
     return False
 

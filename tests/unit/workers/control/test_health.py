@@ -134,9 +134,9 @@ def test_missing_heartbeats_are_reported(pages, monkeypatch):
     for index in (0, 1):
         pages.process_table.record_heartbeat(FIRST_WORKER_PROCESS_TABLE_ROW + index, NOW + 10_400)
     assert status_and_reason(pages, 10_399)[0] == 0
-    monkeypatch.setattr(health, "_process_state", lambda _: b"S")
+    monkeypatch.setattr(health, "read_process_state", lambda _: b"S")
     assert "the supervisor is frozen" in status_and_reason(pages, 10_400)[1]
-    monkeypatch.setattr(health, "_process_state", lambda _: b"R")  # it loads an upgrade on a busy machine
+    monkeypatch.setattr(health, "read_process_state", lambda _: b"R")  # it loads an upgrade on a busy machine
     assert status_and_reason(pages, 10_400)[0] == 0
 
 
