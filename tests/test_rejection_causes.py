@@ -13,7 +13,7 @@ EXEMPT = {
     "proxy/core/request.py::forward": "the policy has given no target",
     "proxy/core/request.py::reject": "its callers are checked",
     "proxy/features/auth/authentication.py::challenge": "a challenge is no rejection",
-    "proxy/features/auth/authentication.py::challenge_for_credentials": "diagnosis.py finds the unknown domain",
+    "proxy/features/auth/authorization.py::challenge_for_credentials": "diagnosis.py finds the unknown domain",
     "proxy/features/b2bua/refer_handler.py": "in-dialog requests",
     "proxy/features/new_bindings/replication_wait.py": "sends only 200",
     "proxy/features/recording/recorder_set.py::route_invite": "the server's own INVITE to a recorder",

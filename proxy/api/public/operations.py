@@ -19,7 +19,7 @@ from proxy.core.runner import PolicyRunner, StrOrBytes
 from proxy.core.user import User
 from proxy.dialog.billing.rejection_sources import REJECTED_BAD_REQUEST
 from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
-from proxy.features.auth.authentication import wait_for_user
+from proxy.features.auth.authorization import wait_for_user
 from proxy.features.auth.sender import start_authentication
 from proxy.features.b2bua.other_sites import join_remote_consultation
 from proxy.features.b2bua.refer_handler import accept_refer

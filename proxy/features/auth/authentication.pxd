@@ -7,10 +7,9 @@ from proxy.registrar.domains cimport Domains
 from proxy.features.auth.result_cache cimport CachedUserQueryResult
 from proxy.features.auth.user_queries cimport AliasQuery, SubscriberQuery, AllowedUrisQuery
 from proxy.features.auth.subscriber cimport get_ha1, has_ha1, is_suspended
-from proxy.features.auth.throttle cimport PasswordThrottle
 from proxy.core.request cimport ServerRequest
 from proxy.features.auth.user_lookup cimport UserLookup
-from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri
+from proxy.core.privacy cimport claimed_caller_uri
 from proxy.core.context cimport WorkerContext
 from proxy.features.auth.nonce cimport DigestNonceIssuer, nonce_serial
 from proxy.shm.nonce_table cimport NonceTable
@@ -20,13 +19,11 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, unescape_user, uri_equal
 
-cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HA1_FOR_ALGORITHM, AUTH_USER_MISMATCHES
-cdef int AUTH_REPLAYS, AUTH_STALE_NONCES
-cdef int AUTH_DIGEST_URI_MISMATCHES
-cdef int AUTH_DATABASE_UNAVAILABLE, AUTH_WRONG_CREDENTIALS, LOCK_TIMEOUTS, NONCES_EVICTED
-cdef int AUTHORIZATION, PROXY_AUTHORIZATION, NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION
+cdef int AUTH_CHALLENGES, AUTH_NO_HA1_FOR_ALGORITHM, AUTH_DIGEST_URI_MISMATCHES
+cdef int AUTH_DATABASE_UNAVAILABLE, LOCK_TIMEOUTS, NONCES_EVICTED
+cdef int AUTHORIZATION, NONCE_ACCEPTED, NONCE_ACCEPTED_WITH_EVICTION
 cdef int RESULT_FOUND
-cdef int MAX_AUTH_HEADERS, USER_AGENT, DIVERSION, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
+cdef int MAX_AUTH_HEADERS, USER_AGENT
 cdef tuple HASH_BY_ALGORITHM
 
 
@@ -87,47 +84,10 @@ cdef class Authentication(Feature):
     cpdef bint is_uri_of_user(self, ServerRequest request, User user, Uri uri) except *
 
 
-@cython.final
-cdef class DigestAttempt:
-    cdef readonly ServerRequest request
-    cdef readonly Authentication auth
-    cdef readonly bint as_registrar, check_user
-    cdef readonly Uri uri
-    cdef readonly Credentials credentials
-    cdef readonly bytes expected_realm, domain
-    cdef readonly long long nonce_issued_ms
-
-
-@cython.locals(attempt=DigestAttempt, user=User)
-cpdef object authorize(
-    ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user, bytes password=*
-)
-@cython.locals(worker=WorkerContext, header=int, domain=bytes, uri=Uri, expected_realm=bytes, credentials=Credentials,
-               issued_ms="long long", attempt=DigestAttempt)
-cdef DigestAttempt _read_attempt(
-    ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user
-)
-@cython.locals(request=ServerRequest, auth=Authentication, credentials=Credentials, throttle=PasswordThrottle,
-               query=SubscriberQuery, cached=CachedUserQueryResult)
-cdef User _verify_cached_password(DigestAttempt attempt)
 cpdef bint is_account_suspended(WorkerContext worker, bytes record, bytes domain) except -1
-@cython.locals(request=ServerRequest)
-cdef object _admit(DigestAttempt attempt, User user)
-@cython.locals(request=ServerRequest)
-cdef User _accept(DigestAttempt attempt, User user)
-cdef bint _may_be_anonymous(Message message) except -1
-@cython.locals(request=ServerRequest, verdict=int)
-cdef bint _accept_nonce_use(DigestAttempt attempt) except -1
-cdef bint _is_own_or_anonymous(ServerRequest request, Authentication auth, User user, Uri uri) except -1
-@cython.locals(message=Message, received=Uri, has_further_identity=bint)
-cdef bint _claims_only_own_address(ServerRequest request, Authentication auth, User user, Uri uri) except -1
 @cython.locals(user_agent=bytes)
 cdef bint _supports_only_md5(Message message) except -1
-@cython.locals(uri=Uri, domains=Domains, must_be_local=bint)
-cpdef challenge_for_credentials(
-    ServerRequest request, Authentication auth, bytes realm, bint as_registrar, bint check_user)
 @cython.locals(message=Message)
-cpdef Uri _uri_to_check_for_ownership(ServerRequest request)
-cpdef _reply_auth_unavailable(ServerRequest request)
-
+cpdef Uri uri_to_check_for_ownership(ServerRequest request)
+cpdef reply_auth_unavailable(ServerRequest request)
 cpdef bint _user_part_equals(bytes user, bytes name) except *

@@ -2,7 +2,8 @@ cimport cython
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.user cimport User
-from proxy.features.auth.authentication cimport Authentication, authorize
+from proxy.features.auth.authentication cimport Authentication
+from proxy.features.auth.authorization cimport authorize
 
 cdef int PROXY_AUTHORIZATION
 

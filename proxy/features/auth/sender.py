@@ -8,13 +8,8 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.optional_fields import CALLER_ACCOUNT_FIELD
-from proxy.features.auth.authentication import (
-    Authentication,
-    AuthOutcome,
-    authorize,
-    is_account_suspended,
-    wait_for_user,
-)
+from proxy.features.auth.authentication import Authentication, is_account_suspended
+from proxy.features.auth.authorization import AuthOutcome, authorize, wait_for_user
 from proxy.features.auth.emergency_calls import mark_emergency_call, report_emergency_call
 from proxy.features.auth.known_transferor import find_known_transferor
 from proxy.features.auth.source_address import (

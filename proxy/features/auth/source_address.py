@@ -10,7 +10,8 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.user import User
 from proxy.errors import BadMessage
 from proxy.features.auth.anonymous import anonymous_caller_uri, parse_first_hop
-from proxy.features.auth.authentication import Authentication, admit_without_digest
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.authorization import admit_without_digest
 from proxy.features.auth.caller_numbers import has_call_from
 from proxy.features.auth.directory_records import is_public_number
 from proxy.features.auth.subscriber import has_password

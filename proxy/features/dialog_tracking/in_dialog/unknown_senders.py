@@ -19,7 +19,8 @@ from proxy.dialog.legs.nat import host_of
 from proxy.dialog.view import Party
 from proxy.features.access.parties import may_act_as
 from proxy.features.access.payers import user_for_aor
-from proxy.features.auth.authentication import Authentication, authorize, wait_for_user
+from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.authorization import authorize, wait_for_user
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.dialog_tracking.in_dialog.gateway_legs import poses_as_gateway
 from proxy.features.dialog_tracking.in_dialog.target_refresh import (
