@@ -156,6 +156,13 @@ class DialogClient:
         client.send_on_leg(route)
         return True
 
+    def send_probe(self, party: Party, method: str, on_status: Callable[[int], None]) -> int:
+        """Send a request without content, with the leg's next CSeq. Return that CSeq; 0 if none could be stored."""
+        cseq: int = party.update(allocate_cseq) or 0
+        if cseq:
+            self.send(DialogRequest(party, method, cseq, on_status))
+        return cseq
+
     def build_ack(self, party: Party, cseq: int, body: bytes) -> AckRequest | None:
         """Return the ACK for a party's 2xx, or None if the party's remote target is unknown."""
         try:

@@ -419,9 +419,8 @@ class InDialogSender(ByeSender):
             OutageProbe(self, self._has_missed_phone, end_call).start(callee)
             return
         party = callee.other if (to_caller and callee.other.is_in_call) or not callee.is_in_call else callee
-        if cseq := party.update(allocate_cseq):
-            report = partial(self._on_probe_result, party.reference, party.dialog.sharing_tag_epoch())
-            self.send(DialogRequest(party, "OPTIONS", cseq, report))
+        report = partial(self._on_probe_result, party.reference, party.dialog.sharing_tag_epoch())
+        self.send_probe(party, "OPTIONS", report)
 
     def _on_probe_result(self, party: CallPartyReference, sent_epoch: int, status: int) -> None:
         if status != STATUS_NO_SUCH_DIALOG:

@@ -278,10 +278,9 @@ class Leg:
         `on_status` gets the final status. That is 408 after a timeout, and 503 if the party's port is closed.
         """
         party = self.party
-        if party is None or not party.dialog.is_live or not (cseq := party.update(allocate_cseq)):
+        if party is None or not party.dialog.is_live:
             return 0
-        self.client.send(DialogRequest(party, "OPTIONS", cseq, on_status))
-        return cseq
+        return self.client.send_probe(party, "OPTIONS", on_status)
 
     def abandon_ping(self, cseq: int) -> None:
         """Stop retransmitting the OPTIONS of `ping`, and ignore its response."""

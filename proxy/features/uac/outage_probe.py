@@ -8,10 +8,9 @@ from functools import partial
 from proxy.core.client_request import STATUS_TIMEOUT
 from proxy.dialog.billing.last_seen import store_last_seen
 from proxy.dialog.feature_state.bridge import CallPartyReference
-from proxy.dialog.legs.cseq_shift import allocate_cseq
 from proxy.dialog.view import Party
 from proxy.features.uac.byes import STATUS_NO_SUCH_DIALOG
-from proxy.features.uac.dialog_client import DialogClient, DialogRequest
+from proxy.features.uac.dialog_client import DialogClient
 
 
 class OutageProbe:
@@ -55,8 +54,7 @@ class OutageProbe:
             if (current := self._client.load_owned_party(reference)) is not None:
                 on_status(current, status)
 
-        if cseq := party.update(allocate_cseq):
-            self._client.send(DialogRequest(party, method, cseq, report))
+        self._client.send_probe(party, method, report)
 
     def _on_options_status(self, party: Party, status: int) -> None:
         if _confirms_call(status) and not party.is_gateway() and party.dialog.is_live:
