@@ -51,7 +51,7 @@ class _Site:
         (directory / "routing.py").write_text(_POLICY.format(options=options))
         policy, capacity = load_policy(directory / "routing.py"), 2 * args.phones + 1_000
         self._edge = FakeWorker(directory, policy, transaction_capacity=4 * capacity, location_capacity=capacity)
-        FakeGateways(self._edge, _GATEWAYS, {})
+        FakeGateways(_GATEWAYS, {}).install(self._edge)
         self._args, self._cseq = args, 0
         self._registered_until: dict[bytes, float] = {}
         self._request_count = self._lapse_count = 0

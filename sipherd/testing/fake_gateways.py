@@ -41,25 +41,24 @@ NEVER_EXPIRES: Final = 2**31 - 1
 class FakeGateways:
     """The gateways of a policy under test, which can be marked down, full or disabled."""
 
+    _fake_worker: FakeWorker  # set by `install`
+
     def __init__(
-        self,
-        fake_worker: FakeWorker,
-        sets: Mapping[str, Mapping[str, Any] | GatewaySetSettings],
-        routes: Mapping[str, Sequence[str]],
+        self, sets: Mapping[str, Mapping[str, Any] | GatewaySetSettings], routes: Mapping[str, Sequence[str]]
     ) -> None:
-        self._fake_worker = fake_worker
         self._gateway_state_table = without_descriptor(GatewayTable.create(None, MAX_GATEWAYS))
         self._rate_tables: dict[str, RateTable] = {}
         self._sets = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
         self._routes = routes
         self._source = GatewayDefinitionSource(Path(), self._gateway_state_table)
         self._source.reload_if_changed(self._sets)
-        self.install()
+        build_gateways(self._source, self._gateway_state_table)  # allocates the rows
         sync_gateway_disabled_flags(self._source, self._gateway_state_table, None)
 
-    def install(self) -> None:
-        """Give the gateways to the present worker. Their states and rates outlive a worker, as shared memory does."""
-        worker = self._fake_worker.worker
+    def install(self, fake_worker: FakeWorker) -> None:
+        """Give the gateways to a worker. Their states and rates outlive a worker, as shared memory does."""
+        self._fake_worker = fake_worker
+        worker = fake_worker.worker
         gateways = build_gateways(self._source, self._gateway_state_table, lambda: 0.0)
         gateways.configure_sets(self._sets)
         gateways.rate_tables = self._rate_tables

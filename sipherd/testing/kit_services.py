@@ -168,8 +168,6 @@ class FakeWebServers(HttpLookupClient):
 class KitServices(FakeServices):
     """The stand-ins of a `PolicyKit` for the database, web servers, tasks, media relays and gateways."""
 
-    gateways: FakeGateways  # created with the first worker
-
     def __init__(
         self,
         config: Config,
@@ -178,7 +176,7 @@ class KitServices(FakeServices):
         routes: Mapping[str, Sequence[str]],
         has_settings: bool,
     ) -> None:
-        self._config, self._directory, self._routes = config, directory, routes
+        self._config, self._directory = config, directory
         self._has_settings = has_settings
         self._script_tables = create_script_tables(config, directory)
         self._stored_requests = without_descriptor(
@@ -187,6 +185,7 @@ class KitServices(FakeServices):
         self.users = FakeUsers({})
         self.web = FakeWebServers()
         self.database = _FakeDatabase()
+        self.gateways = FakeGateways(config.gateways, routes)
         self.bans = FakeBans()
         self.counters = counters
         if config.push.supported_providers:
@@ -231,7 +230,4 @@ class KitServices(FakeServices):
 
     def connect_gateways(self) -> None:
         """Install the gateways and routes."""
-        if len(self.world.proxy_cores) > 1:  # the worker has been replaced
-            self.gateways.install()
-        else:
-            self.gateways = FakeGateways(self.world, self._config.gateways, self._routes)
+        self.gateways.install(self.world)

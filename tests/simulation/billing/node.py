@@ -118,7 +118,7 @@ class Node(FakeWorker):
         enable_authentication(self, FakeUsers(dict.fromkeys((ALICE, BOB, EVE), PASSWORD)), config, directory)
         install_simulated_users(self.worker)
         self.worker.features[PolicyServices].tables = LazyKeyValueTables(self.worker, directory)
-        FakeGateways(self, describe_gateway_sets(sites), {})
+        FakeGateways(describe_gateway_sets(sites), {}).install(self)
         self.sweep = _Sweep(self)
         CallSetupFailover(self.core, pid=len(self.proxy_cores)).resume_orphaned_calls()
 

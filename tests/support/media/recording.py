@@ -214,7 +214,8 @@ class RecordingOffice(Office):
         members = dict(zip(("first", "second"), uris, strict=False))
         sets = {"recorders": {"order": "listed", "members": members}, "others": {"members": {"third": uris[-1]}}}
         sets["recorders"] |= self._set_options
-        self.gateways = FakeGateways(self.world, sets, {})
+        self.gateways = FakeGateways(sets, {})
+        self.gateways.install(self.world)
         self.world.worker.features[DefaultChecks] = DefaultChecks()  # with which recorders are not trusted
 
     def restart_worker(self) -> None:

@@ -88,7 +88,7 @@ def build_kit(case: Case, directory: Path) -> PolicyKit:
         made = sets.setdefault(f"dispatcher:{group}", {"members": {}, "keep_uri": True})
         made["members"][f"gw{number}"] = {"uri": uri, "priority": 99 - priority, "attrs": attrs}
     if sets:  # the kit's own argument for them would also enable dialog tracking
-        FakeGateways(kit.world, sets, {})
+        FakeGateways(sets, {}).install(kit.world)
     for group, ip, mask, port, tag in database.execute("SELECT grp, ip_addr, mask, port, tag FROM address"):
         kit.add_address(group, f"{ip}/{mask}", info=tag or "", port=port)
     for plan, match, replacement, attrs in database.execute(

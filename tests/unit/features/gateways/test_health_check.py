@@ -179,7 +179,7 @@ def test_removed_gateway_is_not_pinged_and_its_response_is_ignored(tmp_path):
 
 def test_refused_connection_counts_although_the_gateway_has_never_responded_to_a_ping(tmp_path):
     world = World(tmp_path, streams=("tcp:192.0.2.100:5060",))
-    FakeGateways(world, {"c": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp"}}}}, {})
+    FakeGateways({"c": {"members": {"north": {"uri": "sip:192.0.2.50;transport=tcp"}}}}, {}).install(world)
     table = world.worker.features[Gateways].state_table
     health.record_gateway_success(table, table.find_row(b"north"), 1, 1)  # a response to a call
     world.unreachable_addresses.add(address("192.0.2.50:5060;transport=tcp"))

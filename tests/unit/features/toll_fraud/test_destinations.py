@@ -91,7 +91,7 @@ def test_path_does_not_lead_to_a_protected_address(site, hop):
 def test_gateway_added_after_the_registration_is_protected(site):
     site.dave.register(f"sip:{PREMIUM}@192.0.2.99", INNER_VIA)
     late = {"members": {"late": {"uri": "sip:192.0.2.99"}}}
-    FakeGateways(site.kit.world, {"voicemail": late}, {})
+    FakeGateways({"voicemail": late}, {}).install(site.kit.world)
     site.alice.dial(DAVE)
     assert premium_requests(site) == []
 

@@ -19,7 +19,7 @@ async def pinging_policy(request) -> None:
 def test_call_that_the_gateway_has_lost_is_billed_up_to_its_own_last_response(tmp_path, status, billed_s):
     flow = Flow(tmp_path)
     flow._world = World(tmp_path, pinging_policy, dialogs=DialogSettings(enabled=True, capacity=16))
-    FakeGateways(flow.world, {"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}, {})
+    FakeGateways({"carriers": {"members": {"north": {"uri": "sip:192.0.2.50"}}}}, {}).install(flow.world)
     flow.run(["phone alice 192.0.2.1:5060", "phone north 192.0.2.50:5060"])
     flow.run(["request alice INVITE sip:4930123@example.com", "reply north 200", "ack alice"])
     for each in (200, status, 481):
