@@ -104,6 +104,13 @@ def end_forward(call: DialogView, key: bytes, status: int) -> bool:
     return True
 
 
+def end_forwards_to(call: DialogView, gateway: bytes) -> bool:
+    """End the forwards that have called a gateway. Return False if that changes nothing."""
+    tried = {key: terms.get(fields.GATEWAYS_TRIED_FIELD, b"").split() for key, terms in list_terms(call).items()}
+    ended = [key for key in tried if gateway in tried[key] and end_forward(call, key, _STATUS_CANCELLED)]
+    return bool(ended)
+
+
 def share_profile(call: DialogView, key: bytes, profile: Profile) -> bool:
     """Have a forward hold a profile that another one has joined. Return False if that changes nothing."""
     forwards = list_terms(call)

@@ -22,7 +22,7 @@ from proxy.dialog.encoding.optional_fields import (
     REJECTED_BY_FIELD,
     REJECTION_PHRASE_FIELD,
 )
-from proxy.dialog.feature_state.parallel_forwards import assign_callee
+from proxy.dialog.feature_state.parallel_forwards import assign_callee, end_forwards_to
 from proxy.dialog.legs.nat import nat_address_for_contact
 from proxy.dialog.legs.reachability import refresh_targets
 from proxy.dialog.legs.route_set import extract_route_set_to_callee, remote_target
@@ -164,6 +164,8 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
         if not _may_be_gateway(protected, dialog, source):  # this node has called one, but the other node a phone
             dialog.staged_optional_fields = {GATEWAYS_TRIED_FIELD: EMPTY_BYTES, CALLED_NUMBER_FIELD: EMPTY_BYTES}
         return 0
+    if response.status < 300:  # the branch is none of theirs, so their users must not pay for it
+        dialog.update_or_retry(end_forwards_to, gateway.name_bytes)
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
     target = gateway.build_target(forwarding.request_uri, parse_uri(forwarding.request_uri).user)
     earlier = [tried for tried in forwarding.gateways_tried or () if tried[1] != gateway.name_bytes]

@@ -7,9 +7,11 @@ import pytest
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.dialog import infer_answer
 from proxy.dialog.encoding.decoded import decode_dialog_record
+from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD, PARALLEL_FORWARDS_FIELD
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
 from proxy.dialog.replication.replica_merge import DialogCodec
 from proxy.dialog.view import DialogView
+from proxy.shm.named_values import decode_pairs, encode_pairs
 from sipherd.testing.fake_worker import Sent
 from tests.support.features.fake_media_relay import FakeRelaySet, port_in, sdp
 from tests.support.features.gateway_calls import challenge, requests
@@ -428,3 +430,22 @@ def test_replica_that_has_missed_the_forward_learns_the_payer(office, peer_has_2
     call = DialogView(office.key, merged)
     assert (call.forwarded_by, call.lifetime_s, call.profiles()) == (b"bob@example.com", 60, office.dialog.profiles())
     assert DialogCodec().merge(merged, ringing) == merged
+
+
+def test_answer_to_an_unreplicated_forward_is_not_billed_to_another_at_the_same_carrier(office):
+    office.users.settings.update(bob={"mobile": MOBILE, "members": ["carol"]}, carol={"mobile": OTHER_MOBILE})
+    mobiles = {each.header("X-Payer"): each for each in sent_to(office.call(), NORTH)}
+    ringing = office.dialog.encoded_record
+
+    def forget_carol(call):
+        for name in (FORWARDS_FIELD, PARALLEL_FORWARDS_FIELD):
+            call.put_optional_field(name, encode_pairs(decode_pairs(call.get_optional_field(name))[:1]))
+        return True
+
+    office.dialog.update(forget_carol)
+    office.disrupt("stateless")
+    office.pick_up(mobiles["carol"])
+    cdr = build_cdr(office.record)
+    assert (cdr["forwarded_by"], cdr["number"], cdr["gateways"]) == ("", "", "north")
+    merged = DialogView(office.key, DialogCodec().merge(office.dialog.encoded_record, ringing))
+    assert (merged.forwarded_by, merged.outgoing_called_number) == (b"carol@example.com", OTHER_MOBILE.encode())
