@@ -12,7 +12,9 @@ A key is "/" and a number, after the key of any parallel forward that has starte
 
 from __future__ import annotations
 
+import re
 from typing import Final
+from zlib import crc32
 
 import orjson
 
@@ -42,6 +44,7 @@ _PROFILES: Final = b":profiles"
 _CALLEE_TAGS: Final = b":tags"  # of its early dialogs, as the names of a list
 _HAS_ENDED: Final = b":ended"  # it has failed or was cancelled, but a late 2xx may still come
 _STATUS_CANCELLED: Final = 487
+_OWN_VIA_BRANCH: Final = re.compile(rb"z9hG4bK[0-9a-f]{32}")  # a setup state has those of its INVITEs as they were sent
 
 
 def list_terms(call: DialogView) -> dict[bytes, Terms]:
@@ -148,6 +151,16 @@ def assign_callee(call: DialogView, key: bytes, tag: bytes) -> bool:
     return True
 
 
+def assign_callee_by_branch(call: DialogView, branch_crc: int, tag: bytes) -> None:
+    """Apply a 2xx that only a peer has seen to the forward that has sent the Via branch with this CRC-32."""
+    for key, terms in list_terms(call).items():
+        if branch_crc in map(crc32, _OWN_VIA_BRANCH.findall(terms.get(SETUP_STATE_FIELD, b""))):
+            assign_callee(call, key, tag)
+            if (leg := _find_answered_leg(call)) is not None and leg.tag == tag:  # its ACK was applied first
+                _settle(call, list_terms(call), key)
+            return
+
+
 def _list_held_profiles(forwards: dict[bytes, Terms]) -> list[Profile]:
     return [each for terms in forwards.values() if _HAS_ENDED not in terms for each in _list_values(terms, _PROFILES)]
 
@@ -227,13 +240,17 @@ def _find_answering_forward(call: DialogView, forwards: dict[bytes, Terms], own_
 
 
 def _settle(call: DialogView, forwards: dict[bytes, Terms], winner: bytes) -> None:
-    """Give an answered call the terms of the forward `winner`, if there is one, and drop those of all others."""
+    """Give an answered call the terms of the forward `winner`, if there is one, and drop those of all others.
+
+    They stay, as those of ended forwards, while the callee is unknown, because a peer may yet report its 2xx.
+    """
     terms, held = forwards.get(winner, {}), _list_held_profiles(forwards)
     own_profiles = [each for each in call.profiles() if each not in held]
     call.put_profiles([*dict.fromkeys([*own_profiles, *_list_values(terms, _PROFILES)])])
     for key in forwards:
         _put_status(call, key, 0 if (winner + KEY_PREFIX).startswith(key + KEY_PREFIX) else _STATUS_CANCELLED)
-    call.put_optional_field(PARALLEL_FORWARDS_FIELD, b"")
+    is_unknown = not winner and (leg := _find_answered_leg(call)) is not None and not leg.address
+    _put_terms(call, {key: each | {_HAS_ENDED: b"1"} for key, each in forwards.items() if is_unknown})
     if terms:
         setup_state = terms.get(SETUP_STATE_FIELD, b"") and call.get_optional_field(SETUP_STATE_FIELD)
         base, chosen = dict(_list_values(terms, _CALL_VARIABLES)), dict(_list_values(terms, _VARIABLES))

@@ -22,7 +22,7 @@ The fields of the record header are reused as follows:
 
 - The creation time holds the time of the message.
 - The CSeq holds the message's CSeq, and the end code holds its status.
-- The branch hash holds the hash of the INVITE's branch.
+- The branch hash holds the hash of the INVITE's branch. For a 2xx, it holds the CRC-32 of our own Via branch.
 - The 8 bytes of the timeout and lifetime hold the clock step (clock_steps.py).
 """
 
@@ -71,6 +71,7 @@ from proxy.dialog.encoding.record import (
     format_dialog_id,
 )
 from proxy.dialog.encoding.record_checks import is_valid_dialog_key
+from proxy.dialog.feature_state.parallel_forwards import assign_callee_by_branch
 from proxy.dialog.legs.cseq_shift import set_initial_cseq_shift
 from proxy.dialog.replication.outcome_certainty import is_answer_or_hang_up_inferred
 from proxy.dialog.replication.peer_sync import DialogReplicationTimestamps
@@ -375,6 +376,7 @@ def _copy_with_callee_address(
     callee.socket = callee.socket or call.caller.socket
     if answer.cseq > call.invite_cseq:  # after trunk authentication
         set_initial_cseq_shift(callee, call.invite_cseq, answer.cseq)
+    assign_callee_by_branch(call, answer.branch_hash, answer.callee_tag)
     return call.encoded_record
 
 

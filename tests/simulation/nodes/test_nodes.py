@@ -109,6 +109,7 @@ def test_ledger_agrees_with_the_nodes(simulate, seeds):
         "9001007 --faults=links --hidden=1 --b2bua",  # a BYE arrives before the new holder has repeated a lost ping
         "15000568 --corrupt --faults=links",  # after an outage, a BYE is the only sign that the first carrier answered
         "18000394 --corrupt --layout=vip --kinds=all",  # the new holder knows only a hunt group's first mobile
+        "18000738 --corrupt --layout=vip --kinds=all",  # a mobile answers through a node that lacks the call
     ],
 )
 def test_seed_that_has_failed(simulate, arguments):

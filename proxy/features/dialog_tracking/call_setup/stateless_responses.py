@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
+from zlib import crc32
 
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
@@ -250,6 +251,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             store.wall_ms,
             store.clock_step_ms(),
             cseq=response.cseq + cseq_offset_from_record_route(response),
+            branch_hash=crc32(response.branch),
             callee_addresses=callee,
         )
         update_dialog_or_defer_message(store, unmatched)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+from zlib import crc32
+
 import pytest
 
 from proxy.dialog.billing.call_detail import build_cdr
@@ -9,7 +12,13 @@ from proxy.dialog.dialog import infer_answer
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD, PARALLEL_FORWARDS_FIELD
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
+from proxy.dialog.replication.deferred_messages import (
+    CalleeRoutingInfo,
+    MessageAwaitingDialog,
+    apply_deferred_message_to_dialog,
+)
 from proxy.dialog.replication.replica_merge import DialogCodec
+from proxy.dialog.states import DialogEvent
 from proxy.dialog.view import DialogView
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from sipherd.testing.fake_worker import Sent
@@ -449,3 +458,25 @@ def test_answer_to_an_unreplicated_forward_is_not_billed_to_another_at_the_same_
     assert (cdr["forwarded_by"], cdr["number"], cdr["gateways"]) == ("", "", "north")
     merged = DialogView(office.key, DialogCodec().merge(office.dialog.encoded_record, ringing))
     assert (merged.forwarded_by, merged.outgoing_called_number) == (b"carol@example.com", OTHER_MOBILE.encode())
+
+
+@pytest.mark.parametrize("events", [*permutations([DialogEvent.INVITE_2XX, DialogEvent.ACK, DialogEvent.BYE])])
+@pytest.mark.parametrize("answers", ["bob", "carol", None])
+def test_call_that_went_through_a_peer_without_its_record_gets_its_payer(office, answers, events):
+    """No provisional response has shown the callee's tag, and the peer's observations arrive in any order."""
+    office.users.settings.update(bob={"mobile": MOBILE, "members": ["carol"]}, carol={"mobile": OTHER_MOBILE})
+    (invite,) = [each for each in office.call() if each.header("X-Payer") == answers]
+    dialog, address = office.dialog, invite.to.hostport
+    for event in events:
+        parties = dialog.call_id, dialog.caller.tag, b"unseen", event != DialogEvent.INVITE_2XX, dialog.did
+        message = MessageAwaitingDialog(event, *parties, dialog.store.wall_ms, 0, dialog.invite_cseq, 200)
+        if event == DialogEvent.INVITE_2XX:
+            callee = CalleeRoutingInfo(address, b"", b"sip:" + address, b"")
+            message = message._replace(branch_hash=crc32(invite.message.branch), callee_addresses=callee)
+        apply_deferred_message_to_dialog(dialog.store, message)
+        assert DialogCodec().is_valid_body(office.dialog.encoded_record)
+    cdr = build_cdr(office.record)
+    routes = {"bob": ("north", MOBILE), "carol": ("north", OTHER_MOBILE), None: ("", "")}
+    assert (cdr["forwarded_by"].partition("@")[0], cdr["gateways"], cdr["number"]) == (answers or "", *routes[answers])
+    assert office.forward_codes() == [None if name == answers else 487 for name in ("bob", "carol")]
+    assert office.counted() == []
