@@ -115,7 +115,7 @@ def end_forwards_to(call: DialogView, gateway: bytes) -> bool:
 
 
 def share_profile(call: DialogView, key: bytes, profile: Profile) -> bool:
-    """Have a forward hold a profile that another one has joined. Return False if that changes nothing."""
+    """Add a forward to a profile that another one has joined. Return False if that changes nothing."""
     forwards = list_terms(call)
     if key not in forwards or profile not in _list_held_profiles(forwards):
         return False
@@ -126,7 +126,7 @@ def share_profile(call: DialogView, key: bytes, profile: Profile) -> bool:
 
 
 def release_profile(call: DialogView, key: bytes, profile: Profile) -> bool:
-    """Have a forward leave a profile. Return False if it did not hold it."""
+    """Remove a forward from a profile. Return False if it did not hold it."""
     forwards = list_terms(call)
     held = _list_values(forwards.get(key, {}), _PROFILES)
     if profile not in held:
@@ -242,7 +242,7 @@ def _find_answering_forward(call: DialogView, forwards: dict[bytes, Terms], own_
 def _settle(call: DialogView, forwards: dict[bytes, Terms], winner: bytes) -> None:
     """Give an answered call the terms of the forward `winner`, if there is one, and drop those of all others.
 
-    They stay, as those of ended forwards, while the callee is unknown, because a peer may yet report its 2xx.
+    While the callee is unknown, the forwards end but keep their terms, because a peer may still report the 2xx.
     """
     terms, held = forwards.get(winner, {}), _list_held_profiles(forwards)
     own_profiles = [each for each in call.profiles() if each not in held]

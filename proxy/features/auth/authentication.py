@@ -1,4 +1,4 @@
-"""A worker's means of digest authentication (RFC 3261 §22, RFC 7616, RFC 8760): realms, challenges, nonces and users.
+"""Digest authentication (RFC 3261 §22, RFC 7616, RFC 8760): a worker's realms, challenges, nonces and user lookups.
 
 `authorization.py` applies them to a request.
 """
@@ -15,10 +15,7 @@ from proxy.core.hooks import Feature
 from proxy.core.privacy import claimed_caller_uri, describe_offender
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.billing.rejection_sources import (
-    REJECTED_BY_AUTHENTICATION,
-    REJECTED_DATABASE_FAILURE,
-)
+from proxy.dialog.billing.rejection_sources import REJECTED_BY_AUTHENTICATION, REJECTED_DATABASE_FAILURE
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.anonymous import anonymous_caller_uri, is_domain_guessed
 from proxy.features.auth.challenge_watch import ChallengeWatch
@@ -45,10 +42,7 @@ from proxy.sip.address import Address
 from proxy.sip.credentials import Credentials, parse_credentials
 from proxy.sip.digest import DigestVerifier, build_challenge
 from proxy.sip.digest_algorithms import ALGORITHM_NAME_BY_ID, ALGORITHMS_STRONGEST_FIRST, HASH_BY_ALGORITHM, MD5
-from proxy.sip.header_ids import (
-    AUTHORIZATION,
-    USER_AGENT,
-)
+from proxy.sip.header_ids import AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 

@@ -1,5 +1,6 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
+from proxy.core.privacy cimport is_anonymous_uri
 from proxy.core.request cimport ServerRequest
 from proxy.core.user cimport User
 from proxy.features.auth.authentication cimport Authentication, is_account_suspended, uri_to_check_for_ownership
@@ -11,7 +12,7 @@ from proxy.registrar.domains cimport Domains
 from proxy.sip.credentials cimport Credentials
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
-from proxy.sip.uri cimport Uri
+from proxy.sip.uri cimport Uri, parse_uri
 
 cdef int AUTH_ACCEPTED, AUTH_REPLAYS, AUTH_STALE_NONCES, AUTH_WRONG_CREDENTIALS
 cdef int AUTHORIZATION, PROXY_AUTHORIZATION, RESULT_FOUND

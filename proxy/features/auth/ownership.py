@@ -7,23 +7,11 @@ from functools import partial
 from proxy.core.privacy import claimed_caller_uri, is_anonymous_uri
 from proxy.core.request import ServerRequest
 from proxy.core.user import User
-from proxy.dialog.billing.rejection_sources import (
-    REJECTED_AS_WRONG_USER,
-)
-from proxy.features.auth.authentication import (
-    Authentication,
-    reply_auth_unavailable,
-)
+from proxy.dialog.billing.rejection_sources import REJECTED_AS_WRONG_USER
+from proxy.features.auth.authentication import Authentication, reply_auth_unavailable
 from proxy.features.auth.caller_numbers import CallerNumbers, claims_further_number
-from proxy.limits.counters import (
-    AUTH_USER_MISMATCHES,
-)
-from proxy.sip.header_ids import (
-    DIVERSION,
-    P_ASSERTED_IDENTITY,
-    P_PREFERRED_IDENTITY,
-    REMOTE_PARTY_ID,
-)
+from proxy.limits.counters import AUTH_USER_MISMATCHES
+from proxy.sip.header_ids import DIVERSION, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID
 from proxy.sip.uri import Uri
 
 

@@ -165,7 +165,7 @@ def _store_inferred_cdr_fields(call_tracker: CallTracker, dialog: Dialog, respon
         if not _may_be_gateway(protected, dialog, source):  # this node has called one, but the other node a phone
             dialog.staged_optional_fields = {GATEWAYS_TRIED_FIELD: EMPTY_BYTES, CALLED_NUMBER_FIELD: EMPTY_BYTES}
         return 0
-    if response.status < 300:  # the branch is none of theirs, so their users must not pay for it
+    if response.status < 300:  # no known forward has sent this Via branch, so none may be billed for it
         dialog.update_or_retry(end_forwards_to, gateway.name_bytes)
     forwarding = restore_forwarding_state(call_tracker.worker, dialog)
     target = gateway.build_target(forwarding.request_uri, parse_uri(forwarding.request_uri).user)
