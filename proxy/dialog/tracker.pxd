@@ -1,6 +1,7 @@
 cimport cython
 
 from proxy.dialog.dialog cimport Dialog, make_dialog
+from proxy.dialog.encoding.branch_hash cimport hash_via_branch
 from proxy.dialog.encoding.header cimport (
     has_flag, read_answered_ms, read_branch_hash, read_created_ms, read_ended_ms, read_invite_cseq, read_state,
     read_version,

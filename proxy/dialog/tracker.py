@@ -17,6 +17,7 @@ import cython
 
 from proxy.dialog.billing.clock_steps import encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
+from proxy.dialog.encoding.branch_hash import hash_via_branch
 from proxy.dialog.encoding.header import (
     has_flag,
     read_answered_ms,
@@ -255,7 +256,7 @@ class DialogTracker:
         """
         if not branch.startswith(_BRANCH_MAGIC_COOKIE):
             branch = request_uri
-        return mix64(fnv1a(branch, 0)) & _U32_MASK
+        return hash_via_branch(branch)
 
     def get_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under a key, or None."""

@@ -12,14 +12,14 @@ A key is "/" and a number, after the key of any parallel forward that has starte
 
 from __future__ import annotations
 
-import re
 from typing import Final
-from zlib import crc32
 
 import orjson
 
 from proxy.dialog.encoding import optional_fields as fields
+from proxy.dialog.encoding.branch_hash import hash_via_branch
 from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD, PARALLEL_FORWARDS_FIELD, SETUP_STATE_FIELD
+from proxy.dialog.encoding.setup_blocks import list_via_branches
 from proxy.dialog.view import DialogView, Party
 from proxy.limits.bounds import MAX_DIALOG_LEGS, MAX_FROM_TO_TAG_BYTES
 from proxy.shm.named_values import decode_pairs, encode_pairs
@@ -44,7 +44,6 @@ _PROFILES: Final = b":profiles"
 _CALLEE_TAGS: Final = b":tags"  # of its early dialogs, as the names of a list
 _HAS_ENDED: Final = b":ended"  # it has failed or was cancelled, but a late 2xx may still come
 _STATUS_CANCELLED: Final = 487
-_OWN_VIA_BRANCH: Final = re.compile(rb"z9hG4bK[0-9a-f]{32}")  # a setup state has those of its INVITEs as they were sent
 
 
 def list_terms(call: DialogView) -> dict[bytes, Terms]:
@@ -151,10 +150,10 @@ def assign_callee(call: DialogView, key: bytes, tag: bytes) -> bool:
     return True
 
 
-def assign_callee_by_branch(call: DialogView, branch_crc: int, tag: bytes) -> None:
-    """Apply a 2xx that only a peer has seen to the forward that has sent the Via branch with this CRC-32."""
+def assign_callee_by_branch(call: DialogView, branch_hash: int, tag: bytes) -> None:
+    """Apply a 2xx that only a peer has seen to the forward that has sent the Via branch with this hash."""
     for key, terms in list_terms(call).items():
-        if branch_crc in map(crc32, _OWN_VIA_BRANCH.findall(terms.get(SETUP_STATE_FIELD, b""))):
+        if branch_hash in map(hash_via_branch, list_via_branches(terms.get(SETUP_STATE_FIELD, b""))):
             assign_callee(call, key, tag)
             if (leg := _find_answered_leg(call)) is not None and leg.tag == tag:  # its ACK was applied first
                 _settle(call, list_terms(call), key)

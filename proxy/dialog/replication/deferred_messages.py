@@ -22,7 +22,7 @@ The fields of the record header are reused as follows:
 
 - The creation time holds the time of the message.
 - The CSeq holds the message's CSeq, and the end code holds its status.
-- The branch hash holds the hash of the INVITE's branch. For a 2xx, it holds the CRC-32 of our own Via branch.
+- The branch hash holds the hash of the INVITE's branch. For a 2xx, that is our own Via branch.
 - The 8 bytes of the timeout and lifetime hold the clock step (clock_steps.py).
 """
 

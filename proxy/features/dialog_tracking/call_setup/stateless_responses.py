@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
-from zlib import crc32
 
 from proxy.core.next_hop.flows import response_destination
 from proxy.core.reject_reasons import MAX_CDR_FIELD_BYTES, gateway_cdr_fields
 from proxy.dialog.billing.last_seen import on_answer_retransmitted
 from proxy.dialog.billing.rejection_sources import REJECTED_NO_ANSWER
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.encoding.branch_hash import hash_via_branch
 from proxy.dialog.encoding.layout import (
     FLAG_CDR_WRITE_STARTED,
     LEG_FLAG_CALLEE_IS_EXTERNAL,
@@ -251,7 +251,7 @@ def _store_2xx_of_unknown_call(store: DialogStore, response: Message, source: Ad
             store.wall_ms,
             store.clock_step_ms(),
             cseq=response.cseq + cseq_offset_from_record_route(response),
-            branch_hash=crc32(response.branch),
+            branch_hash=hash_via_branch(response.branch),
             callee_addresses=callee,
         )
         update_dialog_or_defer_message(store, unmatched)

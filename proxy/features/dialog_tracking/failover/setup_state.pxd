@@ -6,6 +6,7 @@ from proxy.core.reject_reasons cimport gateway_cdr_fields
 from proxy.core.forwarding cimport ForwardingState
 from proxy.core.request cimport ServerRequest
 from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.encoding.setup_blocks cimport read_strings, split_blocks
 from proxy.features.dialog_tracking.call_setup.invoice_numbers cimport encode_invoice_numbers
 from proxy.registrar.lookup cimport Target, target_for
 from proxy.shm.packed cimport get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
@@ -14,8 +15,8 @@ from proxy.sip.bytes_builder cimport put_bytes
 from proxy.transaction.layer cimport Transaction
 
 cdef bytes SETUP_STATE_FIELD, FAILURE_RESPONSE_FIELD, EMPTY_BYTES
-cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, _ENCODED_CALL_FIXED_PART_BYTES
-cdef Py_ssize_t _ENCODED_BRANCH_FIXED_PART_BYTES, _MAX_FINAL_RESPONSE_BYTES
+cdef Py_ssize_t _MAX_SETUP_STATE_BYTES, CALL_HEADER_BYTES
+cdef Py_ssize_t BRANCH_HEADER_BYTES, _MAX_FINAL_RESPONSE_BYTES
 cdef int LISTENER_ID_FOR_OWN_REQUESTS
 cdef bytearray _encode_buffer
 
@@ -39,8 +40,5 @@ cdef bint _needs_cancel(Branch branch) except -1
 cdef Py_ssize_t _put_string(unsigned char *buffer, Py_ssize_t offset, bytes text) except -1
 @cython.locals(tried=tuple)
 cdef bytes _gateway_name(ForwardingState forwarding_state, Target target)
-@cython.locals(offset=Py_ssize_t, size=Py_ssize_t)
-cdef list _split_blocks(bytes encoded)
-cdef list _read_strings(bytes block, Py_ssize_t offset, int count)
 @cython.locals(target=Target)
 cdef Target _target_from_stored_strings(list strings, unsigned int methods)

@@ -2,21 +2,7 @@
 take the call over (rule R22 in ARCHITECTURE.md).
 
 It is written before each branch leaves, and has all that another worker or node needs to continue
-or cancel the call. It is a sequence of blocks, one for the call and one for each branch. Integers
-are little-endian, and a string is a u16 length and its bytes. Later versions may append to a block.
-
-    call    0 u16 block length   2 u16 owning node    4 u32 PID of the owning worker
-            8 u16 listener      10 u8 cancelled      11 u8 takeovers since the last change
-           12 strings: source address, the INVITE as received, the Reason headers of the CANCEL
-    branch  0 u16 block length   2 u16 number of its `relay()`   4 u16 failure status, 0 if open
-            6 u16 listener       8 u16 Max-Breadth   10 u32 CSeq, 0 if unchanged
-           14 u32 methods of the contact             18 u64 sent at ms   26 u64 deadline ms
-           34 strings: Via branch, destination, Request-URI, received address, Path, our name, AoR,
-              gateway name, failure response
-              u8 1, only if the branch has timed out and still awaits its final response
-
-A parallel forward is a branch with its key in place of the Via branch. Its terms have a state of their own, which
-lacks the INVITE (parallel_forwards.py).
+or cancel the call. proxy/dialog/encoding/setup_blocks.py has the format.
 
 When the INVITE fails, the record gets another field, with two strings: the caller's address and the
 final response (rule R27).
@@ -49,6 +35,7 @@ from proxy.dialog.encoding.optional_fields import (
     REMOTE_PHONES_FIELD,
     SETUP_STATE_FIELD,
 )
+from proxy.dialog.encoding.setup_blocks import BRANCH_HEADER_BYTES, CALL_HEADER_BYTES, read_strings, split_blocks
 from proxy.dialog.feature_state.parallel_forwards import list_terms
 from proxy.dialog.legs.remote_phones import encode_remote_phones
 from proxy.dialog.view import DialogView
@@ -66,17 +53,15 @@ if not cython.compiled:
 
 _MAX_SETUP_STATE_BYTES = 16_384  # a call with a larger state is not resumed
 _MAX_FINAL_RESPONSE_BYTES = 4_096
-_ENCODED_CALL_FIXED_PART_BYTES = 12
-_ENCODED_BRANCH_FIXED_PART_BYTES = 34
 EMPTY_BYTES = b""
-_encode_buffer = bytearray(_MAX_SETUP_STATE_BYTES + _ENCODED_BRANCH_FIXED_PART_BYTES)
+_encode_buffer = bytearray(_MAX_SETUP_STATE_BYTES + BRANCH_HEADER_BYTES)
 
 
 class StoredBranch:
     """One branch of an unanswered INVITE, as decoded from the dialog record."""
 
     def __init__(self, block: bytes) -> None:
-        texts = _read_strings(block, _ENCODED_BRANCH_FIXED_PART_BYTES, 9)
+        texts = read_strings(block, BRANCH_HEADER_BYTES, 9)
         self.forwarding_attempt_number: int = get_u16(block, 2)
         self.failure_status: int = get_u16(block, 4)  # 0 while the branch is open
         self.listener: int = get_u16(block, 6)
@@ -89,7 +74,7 @@ class StoredBranch:
         self.target: Target = _target_from_stored_strings(texts[2:7], get_u32(block, 14))
         self.gateway = texts[7]  # empty if the target is not a gateway
         self.failure_response = texts[8]
-        flags_offset = _ENCODED_BRANCH_FIXED_PART_BYTES + _encoded_size(texts)
+        flags_offset = BRANCH_HEADER_BYTES + _encoded_size(texts)
         self.needs_cancel = block.startswith(b"\1", flags_offset)
         self.has_rung = block.startswith(b"\1", flags_offset + 1)  # stored only once the branch has failed
         self.forward_key = EMPTY_BYTES  # the parallel forward that has sent it, if `find_stored_branch` has found one
@@ -101,8 +86,8 @@ class CallSetupState:
     """
 
     def __init__(self, encoded: bytes) -> None:
-        call, *branches = _split_blocks(encoded)
-        source, self.invite, self.cancel_reason = _read_strings(call, _ENCODED_CALL_FIXED_PART_BYTES, 3)
+        call, *branches = split_blocks(encoded)
+        source, self.invite, self.cancel_reason = read_strings(call, CALL_HEADER_BYTES, 3)
         # node and PID
         self.owner_node_and_pid: tuple[int, int] = (get_u16(call, 2), get_u32(call, 4))
         self.listener: int = get_u16(call, 8)
@@ -226,7 +211,7 @@ def read_stored_failure_response(call: DialogView) -> tuple[bytes, Address] | No
     """
     encoded = call.get_optional_field(FAILURE_RESPONSE_FIELD)
     try:
-        sockaddr, response = _read_strings(encoded, 0, 2)
+        sockaddr, response = read_strings(encoded, 0, 2)
         return response, address_from_sockaddr(sockaddr)
     except ValueError:
         return None
@@ -239,7 +224,7 @@ def take_call_setup_ownership(dialog: Dialog, node: int, pid: int) -> None:
 
     def with_new_owner(dialog: Dialog) -> bool:
         draft = bytearray(dialog.get_optional_field(SETUP_STATE_FIELD))
-        if len(draft) < _ENCODED_CALL_FIXED_PART_BYTES:
+        if len(draft) < CALL_HEADER_BYTES:
             return False
         put_u16(draft, 2, node)
         put_u32(draft, 4, pid)
@@ -307,7 +292,7 @@ def _encode_setup_state(request: ServerRequest, fork: Fork, pid: int) -> bytes:
     # `LISTENER_ID_FOR_OWN_REQUESTS` for the INVITE of a transfer
     put_u16(p, 8, fork.server_transaction.listener)
     p[10], p[11] = fork.cancelled, 0
-    offset = _put_string(p, _ENCODED_CALL_FIXED_PART_BYTES, request.source.sockaddr)
+    offset = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
     offset = _put_string(p, offset, request.datagram)
     offset = call_party = _put_string(p, offset, fork.cancel_reason_headers if fork.cancelled else EMPTY_BYTES)
     put_u16(p, 0, offset)
@@ -331,7 +316,7 @@ def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -
     put_u32(buffer, start + 14, target.methods)
     put_u64(buffer, start + 18, branch.sent_at_ms)
     put_u64(buffer, start + 26, branch.final_response_deadline_ms)
-    offset = _put_string(buffer, start + _ENCODED_BRANCH_FIXED_PART_BYTES, branch.via_branch)
+    offset = _put_string(buffer, start + BRANCH_HEADER_BYTES, branch.via_branch)
     offset = _put_string(buffer, offset, EMPTY_BYTES if destination is None else destination.sockaddr)
     offset = _put_string(buffer, offset, target.uri)
     offset = _put_string(buffer, offset, target.received)
@@ -381,33 +366,6 @@ def _gateway_name(forwarding_state: ForwardingState, target: Target) -> bytes:
 
 
 # -- decoding -------------------------------------------------------------------------------------
-
-
-def _split_blocks(encoded: bytes) -> list[bytes]:
-    """Split an encoded call setup state into its length-prefixed blocks, one for the call and one
-    per branch. Raise ValueError if a block is truncated.
-    """
-    blocks, offset = [], 0
-    while offset < len(encoded):
-        size = get_u16(encoded, offset) if offset + 2 <= len(encoded) else 0
-        if size < _ENCODED_CALL_FIXED_PART_BYTES or offset + size > len(encoded):
-            raise ValueError("a block of the setup state is cut off")
-        blocks.append(encoded[offset : offset + size])
-        offset += size
-    return blocks
-
-
-def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
-    """Decode `count` length-prefixed strings from `block`, starting at `offset`; raise ValueError
-    if one is truncated.
-    """
-    texts = []
-    for _ in range(count):
-        if offset + 2 > len(block) or offset + 2 + get_u16(block, offset) > len(block):
-            raise ValueError("a string of the setup state is cut off")
-        texts.append(block[offset + 2 : offset + 2 + get_u16(block, offset)])
-        offset += 2 + get_u16(block, offset)
-    return texts
 
 
 def _encoded_size(texts: list[bytes]) -> int:

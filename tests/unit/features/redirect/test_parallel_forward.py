@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from itertools import permutations
-from zlib import crc32
 
 import pytest
 
 from proxy.dialog.billing.call_detail import build_cdr
 from proxy.dialog.dialog import infer_answer
+from proxy.dialog.encoding.branch_hash import hash_via_branch
 from proxy.dialog.encoding.decoded import decode_dialog_record
 from proxy.dialog.encoding.optional_fields import FORWARDS_FIELD, PARALLEL_FORWARDS_FIELD
 from proxy.dialog.profiles import GATEWAY_CALLS_PROFILE
@@ -472,7 +472,7 @@ def test_call_that_went_through_a_peer_without_its_record_gets_its_payer(office,
         message = MessageAwaitingDialog(event, *parties, dialog.store.wall_ms, 0, dialog.invite_cseq, 200)
         if event == DialogEvent.INVITE_2XX:
             callee = CalleeRoutingInfo(address, b"", b"sip:" + address, b"")
-            message = message._replace(branch_hash=crc32(invite.message.branch), callee_addresses=callee)
+            message = message._replace(branch_hash=hash_via_branch(invite.message.branch), callee_addresses=callee)
         apply_deferred_message_to_dialog(dialog.store, message)
         assert DialogCodec().is_valid_body(office.dialog.encoded_record)
     cdr = build_cdr(office.record)
