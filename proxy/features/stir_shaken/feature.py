@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+import cython
+
 from proxy.core.context import WorkerContext
 from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import Feature
@@ -24,77 +26,6 @@ from proxy.transaction.timers import TimerOwner
 _PASSPORT_REUSE_WINDOW_S: Final = 10  # a later attempt, such as a failover, gets a fresh iat
 _CALL_STATE_CLEANUP_INTERVAL_S: Final = 1.0
 _MAX_POLLS_FOR_FINAL_RESPONSE: Final = 3_600
-
-
-def attest(request: ProxyRequest, level: str, origid: str | None = None, key: str | None = None) -> bool:
-    """Sign an initial INVITE, or add a `div` PASSporT if it is signed and is being forwarded.
-
-    If the policy changes the numbers afterwards, the request is signed again when it is relayed.
-
-    Args:
-        request: The request. Anything but an initial INVITE is left unchanged.
-        level: The attestation level: "A", "B" or "C".
-        origid: The origination identifier. The default is a UUID for this call.
-        key: The name of a key in `[stir] keys`. The default is `[stir] key`.
-
-    Returns:
-        True if the request now has a `shaken` PASSporT, ours or a received one. False if it
-        cannot be signed because the caller or the callee has no telephone number.
-
-    Raises:
-        ValueError: `level`, `origid` or `key` is invalid.
-        RuntimeError: `[stir] key` is not set.
-    """
-    if level not in ATTESTATION_LEVELS:
-        raise ValueError(f'the attestation level must be "A", "B" or "C", not {level!r}')
-    if origid is not None and not ORIGID_PATTERN.fullmatch(origid):
-        raise ValueError(f"origid must be 1 to 128 printable ASCII characters, not {origid!r}")
-    feature = request.worker.features.get(StirShaken)
-    signer = None if feature is None else feature.signers.get(key or "")
-    if feature is None or signer is None:
-        if key:
-            raise ValueError(f"[stir] keys has no key {key!r}")
-        raise RuntimeError("attest() needs [stir] key and certificate_url")
-    if not request.forwarding.is_invite or request.in_dialog:
-        return False
-    call = feature.get_or_create_call_state(request)
-    call.attestation_level, call.requested_origid, call.key_name = level, origid or "", key or ""
-    return call.sign(signer)
-
-
-async def verify_caller(request: ProxyRequest) -> Verdict:
-    """Verify the caller ID of an initial INVITE, and set `verstat` in the forwarded request.
-
-    A failure does not reject the call. Any other request is left unchanged and counts as unsigned.
-
-    Raises:
-        RuntimeError: `[stir] authorities` is not set.
-    """
-    feature = request.worker.features.get(StirShaken)
-    if feature is None or feature.verifier is None:
-        raise RuntimeError("verify_caller() needs [stir] authorities")
-    forwarding = request.forwarding
-    if not forwarding.is_invite or request.in_dialog:
-        return UNSIGNED_VERDICT
-    call = feature.get_or_create_call_state(request)
-    call.verified_caller = calling_number(forwarding, feature.prefers_from)
-    verdict = await feature.verifier.verify(request, call.verified_caller, call.received_at)
-    if call.verification_result is None:  # the policy runs again for each redirect
-        failure = (
-            STIR_UNSIGNED_CALLS_RECEIVED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_VERIFICATIONS_FAILED
-        )
-        request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
-    call.verification_result = verdict
-    call.update_verstat(feature.prefers_from)
-    call.update_cdr()
-    return verdict
-
-
-def drop_certificate(worker: WorkerContext, url: bytes) -> None:
-    """Remove the certificate at `url` from a worker's cache, or all certificates if `url` is empty."""
-    feature = worker.features.get(StirShaken)
-    if feature is not None and feature.verifier is not None:
-        feature.verifier.certificate_cache.drop(url.decode())
 
 
 class StirShakenCallState(TimerOwner):
@@ -124,13 +55,28 @@ class StirShakenCallState(TimerOwner):
         self.added_header_lines: list[bytes] = []
         self.cdr_fields_stored_in_dialog: dict[bytes, bytes] = {}
 
+    def copy_from(self, original: StirShakenCallState) -> None:
+        """Take the verdict and the signature of the INVITE that this one is a copy of."""
+        self.verification_result = original.verification_result
+        self.verified_caller = original.verified_caller
+        self.last_marked = original.last_marked
+        self.received_at = original.received_at
+        self.key_name = original.key_name
+        self.attestation_level = original.attestation_level
+        self.requested_origid = original.requested_origid
+        self.signed_origid = original.signed_origid
+        self.signed_at_unix_s = original.signed_at_unix_s
+        self.signed_uri_and_headers = original.signed_uri_and_headers
+        self.added_header_lines = list(original.added_header_lines)
+        self.cdr_fields_stored_in_dialog = original.cdr_fields_stored_in_dialog
+
     def on_timer(self, timer: int, now: float) -> None:
         """Discard this state if the INVITE has had its final response, and otherwise check again
         later. `timer` is the number of checks so far.
         """
         request = self.request
         fork = request.fork
-        is_finished = request.final_status or request.dropped or (fork and fork.final_status)
+        is_finished = request.final_status > 0 or request.dropped or (fork is not None and fork.final_status > 0)
         if is_finished or timer >= _MAX_POLLS_FOR_FINAL_RESPONSE:
             del self.call_states_by_invite[request.forwarding]
         else:
@@ -230,8 +176,7 @@ class StirShaken(Feature):
     def copy_call_state(self, original: ProxyRequest, request: ProxyRequest) -> None:
         """Give the copy of an INVITE, which routes a parallel forward, the verdict and signature of the original."""
         if (state := self.call_states_by_invite.get(original.forwarding)) is not None:
-            own = {"request": request, "added_header_lines": [*state.added_header_lines]}
-            vars(self.get_or_create_call_state(request)).update(vars(state), **own)
+            self.get_or_create_call_state(request).copy_from(state)
 
     def before_relay(self, request: ServerRequest, targets: list[Target] | None) -> None:
         """Bring `verstat` and the signature up to date with the policy's changes and the time."""
@@ -255,3 +200,77 @@ class StirShaken(Feature):
         call = self.call_states_by_invite.get(forwarding_state)
         if call is not None:
             call.update_cdr()
+
+
+def attest(request: ProxyRequest, level: str, origid: str | None = None, key: str | None = None) -> bool:
+    """Sign an initial INVITE, or add a `div` PASSporT if it is signed and is being forwarded.
+
+    If the policy changes the numbers afterwards, the request is signed again when it is relayed.
+
+    Args:
+        request: The request. Anything but an initial INVITE is left unchanged.
+        level: The attestation level: "A", "B" or "C".
+        origid: The origination identifier. The default is a UUID for this call.
+        key: The name of a key in `[stir] keys`. The default is `[stir] key`.
+
+    Returns:
+        True if the request now has a `shaken` PASSporT, ours or a received one. False if it
+        cannot be signed because the caller or the callee has no telephone number.
+
+    Raises:
+        ValueError: `level`, `origid` or `key` is invalid.
+        RuntimeError: `[stir] key` is not set.
+    """
+    if level not in ATTESTATION_LEVELS:
+        raise ValueError(f'the attestation level must be "A", "B" or "C", not {level!r}')
+    if origid is not None and not ORIGID_PATTERN.fullmatch(origid):
+        raise ValueError(f"origid must be 1 to 128 printable ASCII characters, not {origid!r}")
+    feature = request.worker.features.get(StirShaken)
+    signer = None if feature is None else feature.signers.get(key or "")
+    if feature is None or signer is None:
+        if key:
+            raise ValueError(f"[stir] keys has no key {key!r}")
+        raise RuntimeError("attest() needs [stir] key and certificate_url")
+    if not request.forwarding.is_invite or request.in_dialog:
+        return False
+    call = feature.get_or_create_call_state(request)
+    call.attestation_level, call.requested_origid, call.key_name = level, origid or "", key or ""
+    return call.sign(signer)
+
+
+@cython.locals(  # type: ignore[untyped-decorator]
+    request=ProxyRequest, forwarding=ForwardingState, feature=StirShaken, call=StirShakenCallState
+)
+async def verify_caller(request: ProxyRequest) -> Verdict:
+    """Verify the caller ID of an initial INVITE, and set `verstat` in the forwarded request.
+
+    A failure does not reject the call. Any other request is left unchanged and counts as unsigned.
+
+    Raises:
+        RuntimeError: `[stir] authorities` is not set.
+    """
+    feature = request.worker.features.get(StirShaken)
+    if feature is None or feature.verifier is None:
+        raise RuntimeError("verify_caller() needs [stir] authorities")
+    forwarding = request.forwarding
+    if not forwarding.is_invite or request.in_dialog:
+        return UNSIGNED_VERDICT
+    call = feature.get_or_create_call_state(request)
+    call.verified_caller = calling_number(forwarding, feature.prefers_from)
+    verdict: Verdict = await feature.verifier.verify(request, call.verified_caller, call.received_at)
+    if call.verification_result is None:  # the policy runs again for each redirect
+        failure = (
+            STIR_UNSIGNED_CALLS_RECEIVED if verdict.status == STATUS_USE_IDENTITY_HEADER else STIR_VERIFICATIONS_FAILED
+        )
+        request.worker.counters.add(STIR_VERIFIED if verdict.ok else failure, 1)
+    call.verification_result = verdict
+    call.update_verstat(feature.prefers_from)
+    call.update_cdr()
+    return verdict
+
+
+def drop_certificate(worker: WorkerContext, url: bytes) -> None:
+    """Remove the certificate at `url` from a worker's cache, or all certificates if `url` is empty."""
+    feature = worker.features.get(StirShaken)
+    if feature is not None and feature.verifier is not None:
+        feature.verifier.certificate_cache.drop(url.decode())

@@ -9,7 +9,7 @@ import binascii
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 
@@ -37,21 +37,24 @@ _TO_BASE64URL_TABLE: Final = bytes.maketrans(b"+/", b"-_")
 _FROM_BASE64URL_TABLE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
 
 
-class Passport(NamedTuple):
+class Passport:
     """A parsed, well-formed PASSporT whose signature has not been verified. Its telephone numbers
     are in canonical form (RFC 8224 §8.3).
     """
 
-    ppt: str
-    certificate_url: str
-    iat: float
-    orig: str
-    dest: tuple[str, ...]  # numbers, then URIs in lower case
-    diverted_number: str  # the number that was forwarded; empty in a `shaken` PASSporT
-    attest: str  # empty in a `div` PASSporT, as is `origid`
-    origid: str
-    signed_data: bytes
-    signature: bytes
+    def __init__(
+        self, ppt: str, url: str, iat: float, orig: str, dest: tuple[str, ...], signed_data: bytes, signature: bytes
+    ) -> None:
+        self.ppt = ppt
+        self.certificate_url = url
+        self.iat = iat
+        self.orig = orig
+        self.dest = dest  # numbers, then URIs in lower case
+        self.signed_data = signed_data
+        self.signature = signature
+        self.diverted_number = ""  # the number that was forwarded; empty in a `shaken` PASSporT
+        self.attest = ""  # empty in a `div` PASSporT, as is `origid`
+        self.origid = ""
 
 
 class PassportEncoder:
@@ -161,16 +164,18 @@ def _passport_from_claims(ppt: str, url: str, claims: dict[str, Any], signed_dat
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
         raise _invalid_identity_error("the iat claim is not a number")
     orig = _canonical_claim_number(_telephone_number_of_claim(claims, "orig"), "orig")
-    dest = _parse_dest_claim(claims.get("dest"))
+    passport = Passport(ppt, url, iat, orig, _parse_dest_claim(claims.get("dest")), signed_data, signature)
     if ppt == PPT_DIV:
-        div = _canonical_claim_number(_telephone_number_of_claim(claims, "div"), "div")
-        return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)
+        passport.diverted_number = _canonical_claim_number(_telephone_number_of_claim(claims, "div"), "div")
+        return passport
     attest, origid = claims.get("attest"), claims.get("origid")
     if not isinstance(attest, str) or attest not in ATTESTATION_LEVELS:
         raise _invalid_identity_error("the attest claim is not A, B or C")
     if not isinstance(origid, str) or not ORIGID_PATTERN.fullmatch(origid):
         raise _invalid_identity_error("the origid claim is missing or malformed")
-    return Passport(ppt, url, iat, orig, dest, "", attest, origid, signed_data, signature)
+    passport.attest = attest
+    passport.origid = origid
+    return passport
 
 
 def _parse_dest_claim(claim: object) -> tuple[str, ...]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import cython
+
 from proxy.core.forwarding import ForwardingState
 from proxy.core.proxy_request import ProxyRequest
 from proxy.features.stir_shaken.certificates import SignerCertificate, SignerCertificateCache
@@ -35,6 +37,7 @@ class VerificationService:
         self.certificate_cache = credentials
         self._max_passport_age_s = fresh_seconds
 
+    @cython.locals(request=ProxyRequest, passport=Passport, passports=list)  # type: ignore[untyped-decorator]
     async def verify(self, request: ProxyRequest, caller: str, received_at: int) -> Verdict:
         """Return the verdict on a request from the number `caller` that arrived at the Unix time `received_at`.
 
@@ -46,34 +49,33 @@ class VerificationService:
         for passport in passports:
             if passport.ppt == PPT_SHAKEN:
                 try:
-                    return await self._verify_chain(request, caller, PassportChain(passport, diversions), received_at)
+                    # The claims come first, so that a replayed PASSporT causes no certificate download.
+                    self._check_claims(request, caller, PassportChain(passport, diversions), received_at)
+                    signer = await self._check_signature(request, passport)
+                    for diversion in diversions:
+                        await self._check_signature(request, diversion)
+                    return Verdict(STATUS_VERIFIED, passport.attest, passport.origid, signer.service_provider_code)
                 except VerificationError as error:
                     failures.append(Verdict(error.status, detail=error.detail))
         failures += [Verdict(item.status, detail=item.detail) for item in errors]
         return failures[0] if failures else UNSIGNED_VERDICT
 
-    async def _verify_chain(self, request: ProxyRequest, caller: str, chain: PassportChain, now: int) -> Verdict:
-        """Verify a `shaken` PASSporT and its `div` PASSporTs; raise VerificationError on failure.
-
-        The claims (time and numbers) are checked before the signatures, so that a replayed PASSporT
-        causes no certificate download.
-        """
-        original, target = chain.original, _find_target(request.forwarding, chain)
+    def _check_claims(self, request: ProxyRequest, caller: str, chain: PassportChain, now: int) -> None:
+        """Raise VerificationError unless the times and numbers of a chain's PASSporTs match the request."""
+        target = _find_target(request.forwarding, chain)
         if not chain.is_linked:
             detail = "a div PASSporT forwards a number that was not called"
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, detail)
         if not chain.is_fresh(target or chain.targets[-1], now, self._max_passport_age_s):
             detail = f"iat is more than {self._max_passport_age_s} seconds from the current time"
             raise VerificationError(STATUS_STALE_DATE, detail)
-        if any(passport.orig != caller for passport in chain.passports):
-            raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number")
+        for passport in chain.passports:
+            if passport.orig != caller:
+                raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "orig is not the calling number")
         if not target:
             raise VerificationError(STATUS_INVALID_IDENTITY_HEADER, "dest is not the called number")
-        credential = await self._check_signature(request, original)
-        for passport in chain.diversions:
-            await self._check_signature(request, passport)
-        return Verdict(STATUS_VERIFIED, original.attest, original.origid, credential.service_provider_code)
 
+    @cython.locals(request=ProxyRequest, passport=Passport, cache=SignerCertificateCache)  # type: ignore[untyped-decorator]
     async def _check_signature(self, request: ProxyRequest, passport: Passport) -> SignerCertificate:
         """Verify a PASSporT's signature and return the signer's certificate; raise VerificationError if that fails."""
         url, cache = passport.certificate_url, self.certificate_cache
