@@ -23,6 +23,7 @@ from workers.provisioning.decks.amounts import merge_currencies
 from workers.provisioning.decks.deck_file import DeckFile
 from workers.provisioning.decks.merge import DeckChanges, merge_deck
 from workers.provisioning.decks.options import DeckOptions
+from workers.provisioning.decks.terms_reader import DEFAULT_INCREMENTS_NOTE
 from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, Edit, FieldChanges, encode_values
 from workers.provisioning.store import ChangedRecords
 from workers.provisioning.table_files import TableFile
@@ -107,6 +108,8 @@ def prepare_import(stored: StoredDeck, file: TableFile, options: DeckOptions, no
         )
     encoded = encode_deck(stored.carrier, deck, currency, stored.revision, now_ms)
     warnings = parsed.list_warnings()
+    if options.scope == "partial" and changes.counts["added"] and not parsed.has_increments:
+        warnings.append(f"new prefixes {DEFAULT_INCREMENTS_NOTE}")
     if not old and changes.later_count and "previous_price" not in parsed.columns:
         warnings.append(
             "no deck is stored yet, so a prefix with only a future price gets a shorter prefix's until then"

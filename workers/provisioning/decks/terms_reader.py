@@ -20,6 +20,7 @@ from workers.provisioning.decks.dates import find_time_zone, parse_date
 from workers.provisioning.decks.options import DeckOptions
 from workers.provisioning.spreadsheet import TableReader
 
+DEFAULT_INCREMENTS_NOTE: Final = "without increments are billed as 60/60; if that is wrong, pass --increments"
 _TERMS_COLUMNS: Final = (
     *("fee", "first_increment", "increment", "effective", "effective_time", "ends"),
     *("status", "blocked", "currency"),
@@ -150,8 +151,8 @@ class TermsReader:
         further = read_cell("increment", next_cell, amounts.parse_increments) if next_cell else ()
         seconds = (*first, *further) or self._default_increments
         if not seconds:
-            subject = "new prefixes" if self._options.scope == "partial" and not self.has_increments else "rows"
-            self.notes[f"{subject} without increments are billed as 60/60; if that is wrong, pass --increments"] = None
+            if self._options.scope != "partial" or self.has_increments:  # otherwise stored prefixes keep theirs
+                self.notes[f"rows {DEFAULT_INCREMENTS_NOTE}"] = None
             return 60, 60
         if not seconds[-1]:
             raise CellError("increment" if further else "first_increment", "an increment of 0 seconds is impossible")

@@ -105,3 +105,11 @@ def test_export_imports_again_unchanged(rows):
     imported, text = import_deck(format_deck(rows) + "*,1.2340,,\n"), io.StringIO()
     write_csv(text, export_deck(imported))
     assert import_deck(text.getvalue(), imported).encoded == imported.encoded
+
+
+@pytest.mark.parametrize(("prefix", "increments", "is_warned"), [("44", "60/1", False), ("33", "60/60", True)])
+def test_partial_file_without_increments_warns_only_of_new_prefixes(prefix, increments, is_warned):
+    stored = import_deck("prefix,price,increment\n44,0.02,60/1\n")
+    changed = import_deck(f"prefix,price\n{prefix},0.03\n", stored, scope="partial")
+    assert look_up(changed, f"{prefix}1") == f"0.03 {increments}"
+    assert any("billed as 60/60" in warning for warning in changed.warnings) == is_warned
