@@ -61,7 +61,7 @@ class CdrQuery:
                 try:
                     for part in self._open_parts(name, index, scratch):
                         parts.append(part)
-                        report_progress("indexing segment", count, len(names))
+                        report_progress("opening segment", count, len(names))
                 except OSError as error:
                     self._on_damage(name, error)
             yield from search(parts, self.period, selection, batch_size=batch_size)
