@@ -54,7 +54,7 @@ from workers.storage.route_patches import RuleDependencies, RulePatch
 from workers.storage.setup import read_database
 
 LOAD_RETRY_DELAY_S: Final = 5.0
-# how long a reload waits for the tables that it adds
+# how long a reload waits for the tables
 CONFIG_RELOAD_TABLE_LOAD_TIMEOUT_S: Final = 5.0
 _FETCH_BATCH_ROWS: Final = 1_000
 _MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
@@ -160,7 +160,7 @@ class GatewayTableLoader:
             self._thread.start()
 
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
-        """Load the gateway tables that a new configuration adds, before the reload takes effect.
+        """Load the gateway tables of the current and a new configuration, before the reload takes effect.
 
         Calls may need these tables as soon as the reload is committed. Return None while they are
         loading; the caller then calls again later. Return the function that commits the reload once
@@ -177,20 +177,20 @@ class GatewayTableLoader:
                 for set_name, gateway_set in proposed.gateway_sets.items()
                 if _gateway_set_switches_db_table(gateway_set, current.gateway_sets.get(set_name))
             }
-            has_more = bool(added) or proposed.uses_rtpengine_table > current.uses_rtpengine_table
             combined = ConfiguredGatewayTables(
                 {**current.gateway_sets, **added}, current.uses_rtpengine_table or proposed.uses_rtpengine_table
             )
-            self._tables_for_new_config = combined if has_more else None
-            if has_more:
+            self._tables_for_new_config = combined if proposed.has_tables else None
+            if proposed.has_tables:
                 self._due_load = GatewayReload()
         pending_tables = self._tables_for_new_config
         if pending_tables and self._last_loaded_tables is not pending_tables and now < self._config_reload_deadline:
             return None
         self._tables_for_new_config = None
+        is_loaded = pending_tables == proposed and process_context.config.listen == self._process_context.config.listen
 
         def commit() -> None:
-            if pending_tables == proposed:
+            if is_loaded:
                 self._gateway_set_settings = proposed.gateway_sets
 
         return commit

@@ -179,14 +179,15 @@ def test_readers_see_latest_snapshot(context, database):
     assert (results, router.find_caller_group("bob", "a")) == ([["b"], ["a", "b"]], 2)
 
 
-def test_reload_waits_limited_time_for_added_tables(context, database):
+def test_reload_waits_limited_time_for_tables(context, database):
     tables = GatewayTableLoader(context, [database])
     tables.start_load_if_due(0.0), wait_for(tables)
     read = context.tables.gateways.db_gateway_list_version
     own = GatewaySetSettings.model_validate({"members": {"own": {"uri": "sip:192.0.2.9"}}})
     for same in ({}, {"own": own}):
         expected = with_gateway_sets(context, {**context.config.gateways, **same})
-        assert tables.prepare_reload(expected) is not None, "no table is added"
+        assert tables.prepare_reload(expected) is None, "the rows may have changed"
+    assert tables.prepare_reload(with_gateway_sets(context, {"own": own})) is not None
     another = {"routes": GatewaySetSettings(table="dispatcher")}
     assert tables.prepare_reload(with_gateway_sets(context, another)) is None
     more = {**context.config.gateways, "sets": GatewaySetSettings(table="dispatcher")}
@@ -223,8 +224,9 @@ def test_reload_waits_for_added_media_relay_table(context, database):
     ("before", "after", "read"),
     [  # letters are sets, m is media relays; | is where the reload takes effect
         ("", "", "|"),
-        ("am", "am", "am | am"),
-        ("am", "a", "am | a"),
+        ("am", "am", "am am |"),
+        ("am", "a", "am am | a"),
+        ("am", "", "am |"),
         ("m", "am", "m am |"),
         ("am", "b", "am abm | b"),
     ],
