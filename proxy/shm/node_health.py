@@ -20,7 +20,7 @@ RELAY_UNTRIED_KEY: Final = b"@relay-untried"  # 1 if the local relay has not res
 NO_ROUTER_KEY: Final = b"@no-router"  # 1 if the interface of a virtual IP has lost a router, or its route through it
 STORED_HASHES_KEY: Final = b"@hashes"  # one bit for each hash function for which subscribers have an HA1
 AWAITS_DATABASE_KEY: Final = b"@awaits-database"  # 1 until the server has reached its databases for the first time
-AWAITS_USERS_KEY: Final = b"@awaits-users"  # 1 while this node has no user, and has yet to see those of a peer
+AWAITS_USERS_KEY: Final = b"@awaits-users"  # 1 while this node has yet to copy the users of a peer
 INVALID_FILES_KEY: Final = b"@invalid-files"  # 1 if the configuration or the policy on disk would prevent a start
 CONSOLE_OPENED_KEY: Final = b"@console"  # 1 once `sipherd console` has opened a port without `[control] http`
 # As in policy_events.py: the low bits belong to the jobs, and the top bit prevents reuse.

@@ -232,7 +232,7 @@ class StorageProcess:
     def prepare_reload(self, process_context: ChildProcessContext) -> ReloadCommitCallback | None:
         """Prepare the storage process for a configuration reload.
 
-        Return None while gateway tables that the new configuration adds are still loading.
+        Return None while the gateway tables are still loading.
         Otherwise return the function that commits the reload, which also applies the new settings
         to the table mirrors and the sql-only registrar.
         """
@@ -343,7 +343,7 @@ class StorageProcess:
                 if store not in self.database_set.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
-            self.first_user_wait.update(self.provisioning_replicator.has_compared_rows)
+            self._update_user_wait()
             self.publish_status()
         has_more = (
             self.user_cache_verifier.tick(int(time.time()))
@@ -355,6 +355,10 @@ class StorageProcess:
         has_more = self._continue_loads() or has_more
         has_more = self.cdr_writer.tick(now) or has_more
         return has_more or change_count == MAX_TABLE_CHANGES_PER_TICK
+
+    def _update_user_wait(self) -> None:
+        replicator = self.provisioning_replicator
+        self.first_user_wait.update(replicator.has_compared_rows, replicator.is_copying_users)
 
     def _continue_loads(self) -> bool:
         """Run one step of loading the registrations in the background; return True if there was one."""
@@ -457,7 +461,7 @@ class StorageProcess:
                 self.handler_by_query_kind[query.kind](query)
         if users:  # `request_directory_refresh` promises this order
             self.directory_loader.apply_changes()
-            self.first_user_wait.update(self.provisioning_replicator.has_compared_rows)
+            self._update_user_wait()
         if binding_loads:
             self._handle_binding_loads(binding_loads)
         if users:

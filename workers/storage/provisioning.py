@@ -60,7 +60,8 @@ _DIFFERENT_TABLE_LIST_TEXT: Final = "has a different [cluster] provisioned"
 BROADCAST_NODE_ID: Final = 0
 # Every batch from a peer changes the database, so each scan would find the tables worth reading.
 _SCAN_DELAY_WHILE_COPYING_S: Final = 10.0
-_MAX_ROUTE_COPY_S: Final = 120.0  # after this, the peer may be gone, and routes are loaded as they are
+# If no further route arrives for this long, the peer may be gone, and the routes are loaded as they are.
+_MAX_ROUTE_COPY_PAUSE_S: Final = 120.0
 _BULK_CHANGE_RECORDS: Final = 200
 # While a peer copies a bulk change from this node, asking it for the same buckets would only slow both down.
 _SYNC_DELAY_DURING_BULK_COPY_S: Final = 1.0
@@ -120,6 +121,11 @@ class ProvisioningReplicator:
             return not waiting
         self._main_compared_at = min(self._main_compared_at, time.monotonic())
         return time.monotonic() >= self._main_compared_at + _ADDED_GROUP_WAIT_S
+
+    @property
+    def is_copying_users(self) -> bool:
+        """True from a peer's first announcement of other users until this node has copied them."""
+        return any(each.is_in_first_copy for each in self._sync_threads[:1])
 
     @property
     def is_replicating(self) -> bool:
@@ -226,6 +232,11 @@ class ProvisioningSyncThread:
         """True if the last hash of every peer is this node's. Another thread reads it."""
         hashes = dict.fromkeys(self._peer_ids, 0) | self._data_hash_by_peer
         return {*hashes.values()} == {self._row_replication_state.record_index.overall_checksum}
+
+    @property
+    def is_in_first_copy(self) -> bool:
+        """True if a peer has announced its rows, and this node has not had them all yet. Another thread reads it."""
+        return bool(self._data_hash_by_peer) and not self.has_caught_up_with_peer
 
     def receive(self, node: int, message: bytes) -> None:
         """Queue a message for the thread, unless too many are waiting."""
@@ -421,8 +432,8 @@ class ProvisioningSyncThread:
         if current is not None and response.next_bucket_index > current.bucket:
             self._send_sync_request(node, response.next_bucket_index)
         has_routes = any(record.table.startswith(("dr_", RATE_DECKS_TABLE)) for record in response.records)
-        if has_routes and not self.copies_routes_until:
-            self.copies_routes_until = time.monotonic() + _MAX_ROUTE_COPY_S
+        if has_routes:
+            self.copies_routes_until = time.monotonic() + _MAX_ROUTE_COPY_PAUSE_S
         if changes := self._row_replication_state.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
         for tombstones in self._row_replication_state.restore_erased_keys(response.records):

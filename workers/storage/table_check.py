@@ -65,7 +65,7 @@ class PolicyTableChecker:
 
 
 class FirstUserWait:
-    """Tells the workers that a new node has no user only because it has not reached a peer yet.
+    """Tells the workers that a node may lack a user only because it has yet to copy the users of a peer.
 
     They then respond 503, because many phones stop trying after their correct password has got a 401.
     """
@@ -73,15 +73,21 @@ class FirstUserWait:
     def __init__(self, process_context: ChildProcessContext, databases: DatabaseSet) -> None:
         self._indicators = process_context.tables.periodic_task_runs
         self._databases = databases
-        self._is_over = False
+        self._is_over = self._has_had_user = False
 
-    def update(self, has_compared_rows: bool) -> None:
-        """Publish whether the wait continues. It ends for good with the first user, or with a peer's rows."""
+    def update(self, has_compared_rows: bool, is_copying: bool) -> None:
+        """Publish whether the wait continues. It ends for good with a peer's rows.
+
+        Until then, a node that has had a user waits only while it is copying, because its peer may not exist yet.
+        """
         if self._is_over:
             return
         with suppress(DatabaseUnavailable, SqlStatementRejected):  # an outage is reported separately
-            self._is_over = has_compared_rows or bool(self._databases.fetch_rows(_ANY_USER_QUERY))
-            publish_health_value(self._indicators, AWAITS_USERS_KEY, not self._is_over)
+            self._is_over = has_compared_rows
+            if not (self._is_over or self._has_had_user):
+                self._has_had_user = bool(self._databases.fetch_rows(_ANY_USER_QUERY))
+            is_waiting = not self._is_over and (is_copying or not self._has_had_user)
+            publish_health_value(self._indicators, AWAITS_USERS_KEY, is_waiting)
 
 
 def _can_run(databases: DatabaseSet, query: Select[Any]) -> bool:

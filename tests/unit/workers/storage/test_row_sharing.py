@@ -19,6 +19,7 @@ import pytest
 
 from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import AliasQuery, AllowedUrisQuery
+from proxy.shm.node_health import AWAITS_USERS_KEY, read_health_indicator
 from proxy.storage.provisioned import SYNC_BUCKET_COUNT, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
 from proxy.storage.row_messages import (
@@ -51,6 +52,7 @@ from workers.storage.provisioning import (
 from workers.storage.row_caches import MAX_CHANGED_USERS_BEFORE_SCAN, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.setup import upgrade_tables
+from workers.storage.table_check import FirstUserWait
 from workers.system.clocks import wall_ms
 from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_ID, DOMAIN_CACHED_TABLE_ID
 
@@ -807,6 +809,34 @@ def test_bulk_copy_sends_only_new_rows_and_misses_no_later_change(context, tmp_p
     for _ in range(6):
         exchange(one, other)
     assert copied() == {*range(20), *range(1_000, 2_100)}
+
+
+def test_new_node_awaits_users_and_holds_routes_back_until_its_copy_ends(context, tmp_path, monkeypatch):
+    monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 2_000)
+    one, other = (Side(context, tmp_path, number, "subscriber", "dr_rules") for number in (1, 2))
+    with closing(sqlite3.connect(tmp_path / "1.db")) as database, database:
+        database.executemany("INSERT INTO subscriber (username, domain) VALUES (?, 'a')", zip(range(100)))
+        database.executemany("INSERT INTO dr_rules (groupid, prefix) VALUES ('0', ?)", zip(range(400)))
+    wait = FirstUserWait(context, other.thread._row_replication_state.read_only_database)
+    deadlines = []
+    while not other.thread.has_caught_up_with_peer:
+        wait.update(False, other.thread.is_in_first_copy)
+        assert read_health_indicator(context.tables.periodic_task_runs, AWAITS_USERS_KEY)
+        deadlines.append(other.thread.copies_routes_until)
+        one.step(other), other.step(one)
+    assert len({*deadlines}) > 5, "each batch of routes extends the wait"
+    assert not other.thread.copies_routes_until
+    wait.update(True, other.thread.is_in_first_copy)
+    assert not read_health_indicator(context.tables.periodic_task_runs, AWAITS_USERS_KEY)
+
+
+def test_node_with_users_and_no_peer_yet_does_not_await_users(context, tmp_path):
+    one = Side(context, tmp_path, 1)
+    add_user(one.url, "alice", "example.com", "example.com", "secret")
+    FirstUserWait(context, one.thread._row_replication_state.read_only_database).update(
+        False, one.thread.is_in_first_copy
+    )
+    assert not read_health_indicator(context.tables.periodic_task_runs, AWAITS_USERS_KEY)
 
 
 def test_dial_plan_in_an_explicit_list_keeps_the_key_of_older_versions(context, tmp_path):
