@@ -15,7 +15,12 @@ from proxy.core.forwarding import ForwardingState
 from proxy.core.hooks import DialogObserver
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.layout import FLAG_USES_MEDIA_RELAY
-from proxy.dialog.encoding.optional_fields import BYE_CSEQS_FIELD, CALLEE_REASON_FIELD, CALLER_REASON_FIELD
+from proxy.dialog.encoding.optional_fields import (
+    BYE_CSEQS_FIELD,
+    CALLEE_REASON_FIELD,
+    CALLER_REASON_FIELD,
+    MEDIA_MOVE_FIELD,
+)
 from proxy.dialog.encoding.record import dialog_key
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.timers.deadlines import FLAGS_NEEDING_STORED_SDP, KEEPALIVE_FLAGS
@@ -274,6 +279,8 @@ class CallTracker(DialogObserver):
         # SDP answer
         if dialog.has_flag(FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
             dialog.sender().update(put_exchanged_sdp, extract_sdp_to_store(forwarding_state.message), b"")
+        if dialog.has_flag(FLAG_USES_MEDIA_RELAY) and dialog.get_optional_field(MEDIA_MOVE_FIELD):
+            self.sender.on_ack_during_move(dialog)
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
         """Restore the original CSeq, Call-ID and tags in a response that is forwarded without a

@@ -95,6 +95,12 @@ class MoveJob(ConversationJob):
             return Priority.IMMEDIATE
         return Priority.OPTIONAL if self.move.cause == BY_COMMAND and not self.needs_query else Priority.RESTORES_AUDIO
 
+    @property
+    def awaits_answer(self) -> bool:
+        """True if the call was not established at the job's last step, and no offer of the job is in progress."""
+        has_run = self.move.serial >= 0
+        return has_run and not (self.conversation.is_established or self.move.reinviting_until_ms or self._last_offer)
+
     def refresh(self) -> bool:
         """Read the calls and their move again. Return False also if another process has changed the move."""
         if not super().refresh():

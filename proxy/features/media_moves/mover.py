@@ -22,6 +22,7 @@ from proxy.features.uac.leg import Legs
 from proxy.limits.counters import MEDIA_CHECKS_POSTPONED
 
 MAX_MOVES_PER_WORKER: Final = 20_000
+_DELAY_AFTER_ACK_S: Final = 0.1  # PJSIP follows the ACK with a re-INVITE, which the move must not cross
 
 
 class MoveSettings(NamedTuple):
@@ -93,9 +94,20 @@ class MediaMover(Mover, CallObserver):
         elif len(self._moves) >= MAX_MOVES_PER_WORKER and not is_emergency:
             self.media.worker.counters.add(MEDIA_CHECKS_POSTPONED, 1)
         else:
-            self._known_failures[key] = self._failure_count
-            job = self._moves[key] = MoveJob(self, key, int(since_ms), is_emergency)
-            job.start()
+            self._start_move(MoveJob(self, key, int(since_ms), is_emergency))
+
+    def _start_move(self, job: MoveJob, delay_s: float = 0.0) -> None:
+        self._known_failures[job.key] = self._failure_count
+        self._moves[job.key] = job
+        job.start(delay_s)
+
+    def on_ack_during_move(self, call: Dialog) -> None:
+        """Restart a move that has waited for the call's answer, because the parties are talking now."""
+        job = self._moves.get(leading_key(call))
+        if job is not None and job.awaits_answer:
+            self._repeated_requests.pop(job.key, None)
+            job.cancel()  # it may be waiting for a relay that does not respond
+            self._start_move(MoveJob(self, job.key, job.since_ms, bool(call.get(EMERGENCY_FIELD))), _DELAY_AFTER_ACK_S)
 
     def watch_offer(self, call: Dialog, on_rewritten: SdpRewriteCallback) -> SdpRewriteCallback:
         """Keep a move from crossing an offer that the relay has yet to rewrite."""

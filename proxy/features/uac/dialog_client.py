@@ -117,6 +117,11 @@ class DialogClient:
         """The features that attach to the events of calls."""
         return self.worker.features[CallObservers]
 
+    def on_ack_during_move(self, dialog: Dialog) -> None:
+        """Tell the observers that a party has sent an ACK in a call whose media has to move."""
+        for observer in self.observers:
+            observer.on_ack_during_move(dialog)
+
     def load_owned_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is responsible."""
         dialog = self.tracker.get_dialog(key)

@@ -21,6 +21,9 @@ class CallObserver:
     def on_media_changing(self, call: Dialog) -> None:
         """Note that an offer of this server has its result. The exchange is not over yet, so act only by a timer."""
 
+    def on_ack_during_move(self, call: Dialog) -> None:
+        """Note that a party's ACK was forwarded in a call whose media has to move."""
+
     def on_media_moved(self, call: Dialog) -> None:
         """Restore what the feature had set up at the media relay, because the call has a new session."""
 

@@ -230,6 +230,21 @@ def test_ringing_call_moves_when_it_is_answered(office, reason, status, has_offe
     assert finish(office, calls[0])["media"].get("seconds_without_relay", 0) < 2
 
 
+@each_reason
+@pytest.mark.parametrize("ringing_ticks", range(8, 18))
+def test_ringing_call_moves_a_tenth_of_a_second_after_its_ack(office, reason, ringing_ticks):
+    calls = connect(office, status=180)
+    office.expected_warnings.add("media relay returned an error")
+    office.start_move(reason)
+    for _ in range(ringing_ticks):
+        office.run(0.1)
+    calls[1].respond(200), office.run(0.09)
+    assert count_invites(*calls) == 1
+    office.run(0.02)
+    assert count_invites(*calls) == 3
+    office.assert_connected(*calls)
+
+
 @pytest.mark.parametrize("fault", ["none", "restart", "crash"])
 @pytest.mark.parametrize(("status", "has_offer"), [(180, True), (183, True), (183, False)])
 def test_ringing_call_that_is_resumed_before_the_loss_is_noticed(office, fault, status, has_offer):
