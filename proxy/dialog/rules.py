@@ -26,6 +26,7 @@ class DialogTrackingSettings:
         default_sharing_tag: bytes = b"",
         replicated: bool = False,
         is_anycast_cluster: bool = False,
+        is_stored_in_database: bool = False,
     ) -> None:
         self.node_id = node_id
         self.tracks_all_calls = tracks_all_calls
@@ -38,6 +39,7 @@ class DialogTrackingSettings:
         self.default_sharing_tag = default_sharing_tag
         self.replicated = replicated  # other nodes must learn that a dialog has ended
         self.is_anycast_cluster = is_anycast_cluster  # any node may change a dialog at any time
+        self.may_change_node = replicated or is_stored_in_database  # another node may continue a call
 
 
 def parse_dialog_flag_letters(letters: str) -> int:

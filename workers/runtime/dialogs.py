@@ -121,6 +121,7 @@ def build_dialog_tracking_settings(
         setup_timeout_s=timer_c + _EARLY_DIALOG_TIME_BEYOND_TIMER_C_S,
         replicated=replicated,
         is_anycast_cluster=anycast,
+        is_stored_in_database=settings.is_stored_in_database,
         default_sharing_tag=settings.sharing_tag.encode(),
     )
 

@@ -192,7 +192,9 @@ class CallTracker(DialogObserver):
                 self.byes.date_bye(dialog, not forwarding_state.is_sender_unverified)
             # A request of this server may follow. It must not reuse this CSeq, nor change the shift that a
             # retransmission gets after a crash. CSeq 0 may need a number of its own.
-            if is_replicated_bye and (dialog.has_flag(FLAG_USES_MEDIA_RELAY) or dialog.store.rules.is_anycast_cluster):
+            if dialog.store.rules.may_change_node and (
+                dialog.has_flag(FLAG_USES_MEDIA_RELAY) or dialog.store.rules.is_anycast_cluster
+            ):
                 self.byes.replicate_pending_bye(dialog, forwarding_state.message.cseq)
             if dialog.has_bridge_state() or forwarding_state.message.cseq == 0 or _has_own_requests(dialog):
                 dialog.on_in_dialog_request(forwarding_state.message)

@@ -70,8 +70,8 @@ class ByeTracker:
     def replicate_pending_bye(self, dialog: Dialog, cseq: int) -> None:
         """Store a forwarded BYE and its CSeq.
 
-        Otherwise a peer that takes the call over would first move its media, and an anycast node would take a
-        retransmission for a new BYE.
+        Otherwise a peer or cold standby that takes the call over would first move its media, and an anycast node would
+        take a retransmission for a new BYE.
         """
         if dialog.has_leg() and dialog.is_live and dialog.sender().is_confirmed:
             dialog.sender().update_or_retry(_note_pending_bye, cseq, self.worker.wall)

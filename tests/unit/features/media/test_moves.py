@@ -31,6 +31,7 @@ from tests.support.media.endpoint import SDP_TYPE
 from tests.support.media.offer_answer import origin_violations, streams_of
 from tests.support.media.office import MOVE_REASONS, RELAY_NAMES, Office
 from tests.support.sizes import IS_FULL_SIZE
+from workers.runtime.dialogs import build_dialog_tracking_settings
 from workers.settings.storage import DialogSettings
 
 pytestmark = [
@@ -363,12 +364,18 @@ def test_glare(office, reason, party, retries_itself):
 
 @each_party
 @each_reason
-def test_move_does_not_overtake_a_pending_bye(office, reason, party):
+@pytest.mark.parametrize("is_cold_standby", [False, True])
+def test_move_does_not_overtake_a_pending_bye(office, reason, party, is_cold_standby):
+    if is_cold_standby:
+        settings = DialogSettings(enabled=True, db_mode="realtime")
+        office.world.worker.dialog_tracker.store.rules = build_dialog_tracking_settings(settings, 1, 180)
     calls = connect(office, kinds=("rtp", "rtp"))
     receiver, received = calls[1 - party].endpoint, []
     receiver.receive = received.append
     before = count_invites(calls[party])
     calls[party].hang_up()
+    if is_cold_standby:
+        office.restart_worker()
     office.start_move(reason), office.wait(3)
     assert {message.method for message in received} == {"BYE"}
     assert count_invites(calls[party]) == before
