@@ -118,7 +118,8 @@ def test_seed_that_has_failed(simulate, arguments):
 
 
 def test_lost_reinvite_excuses_no_silence_after_its_retransmission(simulate):
-    before = "from proxy.features.media_moves import audio_check; audio_check._choose_remedy = lambda *_: None"
+    before = "from proxy.features.media_moves import audio_check, mover; audio_check._choose_remedy = lambda *_: None\n"
+    before += "mover.MediaMover.on_ack_during_move = lambda *_: None"  # only then does this seed lose a re-INVITE
     assert ": silent" in simulate("9001007", "--faults=links", before=before).stdout
 
 
