@@ -77,6 +77,7 @@ from proxy.sip.reason import join_reasons
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
+_FLAG_USES_MEDIA_RELAY = cython.declare(cython.uint, FLAG_USES_MEDIA_RELAY)
 _BRIDGE_RESULT_FORWARD_NORMALLY = 1
 
 
@@ -193,12 +194,12 @@ class CallTracker(DialogObserver):
             # A request of this server may follow. It must not reuse this CSeq, nor change the shift that a
             # retransmission gets after a crash. CSeq 0 may need a number of its own.
             if dialog.store.rules.may_change_node and (
-                dialog.has_flag(FLAG_USES_MEDIA_RELAY) or dialog.store.rules.is_anycast_cluster
+                dialog.has_flag(_FLAG_USES_MEDIA_RELAY) or dialog.store.rules.is_anycast_cluster
             ):
                 self.byes.replicate_pending_bye(dialog, forwarding_state.message.cseq)
             if dialog.has_bridge_state() or forwarding_state.message.cseq == 0 or _has_own_requests(dialog):
                 dialog.on_in_dialog_request(forwarding_state.message)
-            if dialog.has_flag(KEEPALIVE_FLAGS) or dialog.has_flag(FLAG_USES_MEDIA_RELAY):
+            if dialog.has_flag(KEEPALIVE_FLAGS) or dialog.has_flag(_FLAG_USES_MEDIA_RELAY):
                 self.byes.remember_pending_bye(dialog)
         elif method in _SUBSCRIPTION_METHODS or dialog.is_live or not dialog.store.rules.rejects_requests_after_end:
             dialog.on_in_dialog_request(forwarding_state.message)
@@ -281,7 +282,7 @@ class CallTracker(DialogObserver):
         # SDP answer
         if dialog.has_flag(FLAGS_NEEDING_STORED_SDP) and forwarding_state.message.body:
             dialog.sender().update(put_exchanged_sdp, extract_sdp_to_store(forwarding_state.message), b"")
-        if dialog.has_flag(FLAG_USES_MEDIA_RELAY) and dialog.get_optional_field(MEDIA_MOVE_FIELD):
+        if dialog.has_flag(_FLAG_USES_MEDIA_RELAY) and dialog.get_optional_field(MEDIA_MOVE_FIELD):
             self.sender.on_ack_during_move(dialog)
 
     def restore_cseq_and_dialog_ids(self, response: Message) -> Message:
@@ -338,6 +339,7 @@ class CallTracker(DialogObserver):
 
 
 @cython.cfunc  # type: ignore[untyped-decorator]
+@cython.locals(dialog=Dialog)  # type: ignore[untyped-decorator]
 @cython.locals(dialog=Dialog)  # type: ignore[untyped-decorator]
 def _has_own_requests(dialog: Dialog) -> bool:
     """Return True if this server has sent a request to either party of the message's leg."""
