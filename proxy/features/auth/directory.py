@@ -134,7 +134,7 @@ class UserDirectory:
     def get_profile(self, name: str, domain: str) -> Profile | None:
         """Return what `find_profile` would, or None if that needs a query."""
         profiles = self._get(PROFILE_RECORD, name, domain)
-        is_e164 = name.startswith("+") and is_public_number(name)  # which no main number replaces
+        is_e164 = len(name) > 0 and name[0] == "+" and is_public_number(name)  # which no main number replaces
         tenant = NO_TENANT if is_e164 else self.get_tenant(domain)
         return None if profiles is None or tenant is None else self._select_profile(name, domain, profiles, tenant)
 

@@ -23,6 +23,7 @@ PROFILE_RECORD: Final = b"p"  # a `Profile`; none if the user's name says it all
 TENANT_RECORD: Final = b"t"  # a `TenantRecord`
 TENANT_NAME: Final = ""  # with a domain, the address of a tenant; no user or alias has this name
 STATE_KEY: Final = b"@state"
+_new_tuple: Final = tuple.__new__  # a named tuple's constructor is interpreted
 _MIN_DIGITS_WITHOUT_PLUS: Final = 7
 _MAX_EXTENSION_DIGITS: Final = 8  # in a tenant that has a main number
 
@@ -84,7 +85,7 @@ def decode_profile(text: str, name: str, tenant: TenantRecord) -> Profile:
     if not number:
         is_long_extension = len(name) <= _MAX_EXTENSION_DIGITS and len(tenant.number) > 0 and name.isdigit()
         number = name if is_public_number(name) and not is_long_extension else tenant.number
-    return tuple.__new__(Profile, (number, display_name))  # a named tuple's constructor is interpreted
+    return _new_tuple(Profile, (number, display_name))
 
 
 class DirectoryState(NamedTuple):
