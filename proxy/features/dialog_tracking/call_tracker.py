@@ -76,8 +76,8 @@ from proxy.sip.reason import join_reasons
 
 STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 _SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
-# result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
 _FLAG_USES_MEDIA_RELAY = cython.declare(cython.uint, FLAG_USES_MEDIA_RELAY)
+# result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
 _BRIDGE_RESULT_FORWARD_NORMALLY = 1
 
 
@@ -339,7 +339,6 @@ class CallTracker(DialogObserver):
 
 
 @cython.cfunc  # type: ignore[untyped-decorator]
-@cython.locals(dialog=Dialog)  # type: ignore[untyped-decorator]
 @cython.locals(dialog=Dialog)  # type: ignore[untyped-decorator]
 def _has_own_requests(dialog: Dialog) -> bool:
     """Return True if this server has sent a request to either party of the message's leg."""

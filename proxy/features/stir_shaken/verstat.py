@@ -20,6 +20,7 @@ from proxy.sip.headers import parse_name_addr, rewrite_name_addr
 from proxy.sip.uri import parse_uri
 
 # Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
+# `ord` is needed because Cython fails to format the items of a bytes literal as integers.
 _VERSTAT_NAME_PATTERN: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in map(ord, "verstat"))
 _VERSTAT_START_PATTERN: Final = re.compile(rb"(?:;|%%3b)\s*%b" % _VERSTAT_NAME_PATTERN, re.IGNORECASE)
 # The closing quote is optional, or an unterminated string would take quadratic time.
