@@ -274,6 +274,8 @@ class ProxyCore:
 
     def _receive_unmatched_ack(self, ack: ProxyRequest) -> None:
         """Forward an ACK that matches no transaction, or let the policy route it."""
+        if self.worker.send_to_anycast_peers is not None:  # another node may be retransmitting a failure response
+            self.worker.send_to_anycast_peers(ack.message.data)
         may_rewrite_from = self.policy_rewrites_caller_id
         if self.ack_router is None:
             handle_unmatched_ack(ack, _ACK_FORWARDERS[may_rewrite_from])

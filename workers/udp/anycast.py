@@ -18,7 +18,8 @@ use. Any node can handle the other in-dialog requests (proxy/dialog/replication/
 
 Any other request may be forwarded by several nodes. Its recipient sends all responses to the Via of
 the first copy that it received. A node that gets a duplicate response therefore passes it to the
-other nodes.
+other nodes. So does a node that gets an ACK without a transaction, because a dialog record that
+arrives late may have sent that ACK or its INVITE to the wrong node.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ class AnycastRouter:
         other nodes know where the INVITE is being handled.
 
         It is also done for a CANCEL of a branch whose provisional response may have reached another
-        node, and for a response that arrives after the final response, which another node may need.
+        node, and for an ACK or a late response that matches no pending transaction here.
         """
         send_internal_message(self.process_context, CLUSTERER_PSEUDO_WORKER_INDEX, ANYCAST_BROADCAST_MESSAGE_TYPE, data)
 
@@ -152,13 +153,13 @@ class AnycastRouter:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
 
         For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
-        local INVITE, and a response is passed to the transaction layer.
+        local INVITE, and a response or an ACK is passed to the transaction layer.
         """
         if node_and_message[2] == CALL_PICKUP_IPC_TYPE:  # no SIP message starts with this byte
             self.worker.internal_message_handlers[CALL_PICKUP_IPC_TYPE](node_and_message[3:])
             return
         message = parse(node_and_message[2:])
-        if not message.is_request:
+        if not message.is_request or message.method == "ACK":
             self.worker.transaction_layer.match_received_message(message, self.worker.now)
             return
         if message.method == "CANCEL":

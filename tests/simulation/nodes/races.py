@@ -9,7 +9,7 @@ import gc
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import product
+from itertools import product, repeat
 from typing import Final
 
 from loadtests.reliability.layouts.case import Case
@@ -147,6 +147,22 @@ async def retrieve_with_slow_replication(case: Case) -> None:
         await case.talk(retrieving, parked)
 
 
+async def acknowledge_at_other_node(case: Case) -> None:
+    """The only ACK for a failure reaches a node that has no record of the call yet."""
+    case.phones_retransmit = False
+    phone, other = await case.phone(0), await case.phone(0)
+    case.deployment.replication_lag_s = 2.0
+    caller = case.dial(phone, other.user)
+    await expect("the 180", partial(phone.find_received, 180, caller))
+    phone.cancel(caller)
+    phone.places = repeat(1)
+    await expect("the 487", lambda: caller.invite_final_status == 487)
+    phone.received.clear()
+    await Sleep(1)
+    if phone.find_received(487, caller):
+        raise Failure("the 487 was retransmitted after its ACK")
+
+
 RACES: Final[list[tuple[str, Race]]] = [
     *product(("anycast", "sites"), [call_new_binding]),
     *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
@@ -157,6 +173,7 @@ RACES: Final[list[tuple[str, Race]]] = [
     ("anycast", lose_ringing),
     ("anycast", retrieve_at_other_node),
     ("anycast", retrieve_with_slow_replication),
+    ("anycast", acknowledge_at_other_node),
 ]
 
 

@@ -71,7 +71,7 @@ class Node:
 
     def target_node(self, data: bytes = b"") -> int:
         """Return the node to which the clusterer was asked to send a datagram, or 0 if none."""
-        messages = self.mailbox.pop_messages(9)
+        messages = [each for each in self.mailbox.pop_messages(9) if not each.startswith(b"ACK ", 1)]  # not its copies
         if not messages:
             return 0
         assert messages[0][0] == ANYCAST_DATAGRAM_MESSAGE_TYPE
