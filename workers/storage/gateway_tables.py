@@ -79,6 +79,12 @@ class ConfiguredGatewayTables(NamedTuple):
         """True if at least one table has to be loaded."""
         return self.uses_rtpengine_table or any(gateway_set.table for gateway_set in self.gateway_sets.values())
 
+    @property
+    def load_inputs(self) -> tuple[bool, dict[str, tuple[str, set[str]]]]:
+        """The settings on which the result of a load depends. A member's name hides a row with the same name."""
+        sets = {name: (each.table, {*each.members}) for name, each in self.gateway_sets.items()}
+        return self.uses_rtpengine_table, sets
+
 
 def configured_gateway_tables(config: Config) -> ConfiguredGatewayTables:
     """Return the gateway and media relay tables that a configuration uses."""
@@ -187,7 +193,8 @@ class GatewayTableLoader:
         if pending_tables and self._last_loaded_tables is not pending_tables and now < self._config_reload_deadline:
             return None
         self._tables_for_new_config = None
-        is_loaded = pending_tables == proposed and process_context.config.listen == self._process_context.config.listen
+        has_same_listeners = process_context.config.listen == self._process_context.config.listen
+        is_loaded = has_same_listeners and pending_tables and pending_tables.load_inputs == proposed.load_inputs
 
         def commit() -> None:
             if is_loaded:

@@ -222,9 +222,10 @@ def test_reload_waits_for_added_media_relay_table(context, database):
 
 @pytest.mark.parametrize(
     ("before", "after", "read"),
-    [  # letters are sets, m is media relays; | is where the reload takes effect
+    [  # letters are sets, capitals have another order; m is media relays; | is where the reload takes effect
         ("", "", "|"),
         ("am", "am", "am am |"),
+        ("am", "Am", "am am |"),
         ("am", "a", "am am | a"),
         ("am", "", "am |"),
         ("m", "am", "m am |"),
@@ -233,7 +234,8 @@ def test_reload_waits_for_added_media_relay_table(context, database):
 )
 def test_tables_read_before_and_after_reload(context, before, after, read):
     def with_tables(names: str) -> Any:
-        sets = {name: GatewaySetSettings(table="dispatcher") for name in names.strip("m")}
+        orders = {name.lower(): "listed" if name.isupper() else "weight" for name in names.strip("m")}
+        sets = {name: GatewaySetSettings(table="dispatcher", order=order) for name, order in orders.items()}
         reloaded = with_gateway_sets(context, sets)
         media = context.config.media.model_copy(update={"table": "rtpengine" * ("m" in names)})
         reloaded.config = reloaded.config.model_copy(update={"media": media})
