@@ -137,10 +137,11 @@ class ScriptTable:
         by, reset_expiry = _validate_number(by), seconds is not None
         now_ms = self._context.now_ms()
         expires_at_ms = self._expiry_ms(seconds, now_ms)
-        updated, _ = self._update_record(
-            key,
-            lambda record, version: record.with_counter_incremented(by, expires_at_ms, version, now_ms, reset_expiry),
-        )
+
+        def add(record: ScriptTableRecord, version: VersionAndNodeId) -> ScriptTableRecord:
+            return record.with_counter_incremented(by, expires_at_ms, version, now_ms, reset_expiry)
+
+        updated: ScriptTableRecord = self._update_record(key, add)[0]
         value = updated.value(now_ms)
         return value if isinstance(value, int) else by
 

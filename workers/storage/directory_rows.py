@@ -166,7 +166,7 @@ def _build_profiles(users: Iterable[Row], aliases: Iterable[Row]) -> Iterator[Di
     for name, domain in rows.keys() | names.keys():
         row = rows.get((name, domain)) or rows.get((name, ""), {})
         profile = _build_profile(name, choose_public_number(name, row, names.get((name, domain), ())), row)
-        if any(profile):
+        if profile.number or profile.display_name:
             yield DirectoryRow(0, name, domain, profile.encode())
 
 

@@ -1,6 +1,8 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
-from proxy.features.auth.directory_records cimport DirectoryRecords, decode_profile, decode_tenant, is_public_number
+from proxy.features.auth.directory_records cimport (
+    DirectoryRecords, Profile, decode_profile, decode_tenant, is_public_number,
+)
 
 @cython.final
 cdef class DirectoryEntry:
@@ -18,11 +20,12 @@ cdef class UserDirectory:
     @cython.locals(tenants=dict)
     cpdef object get_tenant(self, str domain)
     @cython.locals(profiles=dict, is_e164=bint)
-    cpdef object get_profile(self, str name, str domain)
+    cpdef Profile get_profile(self, str name, str domain)
     @cython.locals(owners=dict, name=str, domain=str)
     cpdef bytes get_alias_owner(self, bytes alias, bytes host)
     cdef DirectoryEntry _select_user(self, str name, str domain, dict users)
-    cdef object _select_profile(self, str name, str domain, dict profiles, object tenant)
+    cdef Profile _select_profile(self, str name, str domain, dict profiles, object tenant)
+    cdef str _resolve_domain(self, str domain, dict found)
     cdef str _select_domain(self, str number, list candidates)
     cdef list _list_visible_domains(self, str number, str domain, dict found)
     cdef dict _get(self, bytes kind, str name, str domain)

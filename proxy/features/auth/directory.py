@@ -164,14 +164,15 @@ class UserDirectory:
         return DirectoryEntry(user.name, user.domain, (rows[0][0] or b"").decode())
 
     def _select_user(self, name: str, domain: str, users: ValuesByDomain) -> DirectoryEntry | None:
-        if domain not in users and not self._use_domain:
-            domain = min(users, default=domain)
+        domain = self._resolve_domain(domain, users)
         return DirectoryEntry(name, domain, users[domain]) if domain in users else None
 
     def _select_profile(self, name: str, domain: str, profiles: ValuesByDomain, tenant: TenantRecord) -> Profile:
-        if domain not in profiles and not self._use_domain:
-            domain = min(profiles, default=domain)
-        return decode_profile(profiles.get(domain, ""), name, tenant)
+        return decode_profile(profiles.get(self._resolve_domain(domain, profiles), ""), name, tenant)
+
+    def _resolve_domain(self, domain: str, found: ValuesByDomain) -> str:
+        """Return the domain whose value in `found` applies. Without `use_domain`, any domain's does."""
+        return domain if self._use_domain or not found or domain in found else min(found)
 
     def _select_domain(self, number: str, candidates: list[str]) -> str | None:
         """Return the only domain that has a number; None, with a warning, if there are several."""

@@ -3,11 +3,15 @@ from proxy.shm.table cimport SharedHashTable
 
 cdef int _MIN_DIGITS_WITHOUT_PLUS, _MAX_EXTENSION_DIGITS
 
-@cython.locals(has_plus=bint, index=Py_ssize_t, character=Py_UCS4)
+@cython.final
+cdef class Profile:
+    cdef readonly str number, display_name
+
+@cython.locals(digit_count=Py_ssize_t, character=Py_UCS4)
 cpdef bint is_public_number(str name) except -1
 cpdef object decode_tenant(str text)
 @cython.locals(is_long_extension=bint)
-cpdef object decode_profile(str text, str name, object tenant)
+cpdef Profile decode_profile(str text, str name, object tenant)
 
 @cython.final
 cdef class DirectoryRecords:

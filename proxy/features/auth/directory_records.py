@@ -23,7 +23,6 @@ PROFILE_RECORD: Final = b"p"  # a `Profile`; none if the user's name says it all
 TENANT_RECORD: Final = b"t"  # a `TenantRecord`
 TENANT_NAME: Final = ""  # with a domain, the address of a tenant; no user or alias has this name
 STATE_KEY: Final = b"@state"
-_new_tuple: Final = tuple.__new__  # a named tuple's constructor is interpreted
 _MIN_DIGITS_WITHOUT_PLUS: Final = 7
 _MAX_EXTENSION_DIGITS: Final = 8  # in a tenant that has a main number
 
@@ -32,19 +31,21 @@ ValuesByDomain = dict[str, str]
 
 def is_public_number(name: str) -> bool:
     """Return True if a name is a number that only one tenant can have, unlike an extension or a word."""
-    has_plus = len(name) > 0 and name[0] == "+"
-    for index in range(1 if has_plus else 0, len(name)):
-        character = name[index]
-        if not "0" <= character <= "9":
-            return False
-    return len(name) > 1 if has_plus else len(name) >= _MIN_DIGITS_WITHOUT_PLUS
+    digit_count = 0
+    for character in name:
+        if "0" <= character <= "9":
+            digit_count += 1
+    if digit_count == len(name):
+        return digit_count >= _MIN_DIGITS_WITHOUT_PLUS
+    return 0 < digit_count == len(name) - 1 and name[0] == "+"
 
 
-class Profile(NamedTuple):
+class Profile:
     """How a user is presented to others."""
 
-    number: str = ""
-    display_name: str = ""
+    def __init__(self, number: str, display_name: str) -> None:
+        self.number = number
+        self.display_name = display_name
 
     def encode(self) -> str:
         """Return the text of the record."""
@@ -85,7 +86,7 @@ def decode_profile(text: str, name: str, tenant: TenantRecord) -> Profile:
     if not number:
         is_long_extension = len(name) <= _MAX_EXTENSION_DIGITS and len(tenant.number) > 0 and name.isdigit()
         number = name if is_public_number(name) and not is_long_extension else tenant.number
-    return _new_tuple(Profile, (number, display_name))
+    return Profile(number, display_name)
 
 
 class DirectoryState(NamedTuple):

@@ -13,7 +13,7 @@ from proxy.numbers.home import Home
 from proxy.sip.uri import unescape_user
 
 _Result = TypeVar("_Result")
-_UNKNOWN_PROFILE: Final = Profile()
+_UNKNOWN_PROFILE: Final = Profile("", "")
 
 
 def get_number_owner(worker: WorkerContext, user_part: bytes, domain: bytes) -> bytes:

@@ -4,6 +4,7 @@ from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.withheld cimport is_withheld, is_withheld_address
 from proxy.features.access.sender_check cimport are_phones, is_trusted_sender
+from proxy.features.auth.known_users cimport get_profile
 from proxy.features.caller_id.claims cimport remove_unverified_claims
 from proxy.features.caller_id.display_names cimport find_display_name
 from proxy.features.caller_id.screening cimport find_verified_uri, is_acceptable_name
