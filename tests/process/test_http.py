@@ -541,6 +541,13 @@ def test_form_returns_the_updated_page(make):
     assert (status, b"/carriers/n/enable" in page) == (200, True)
 
 
+def test_console_of_a_server_without_a_database_links_only_to_pages_that_open(make_server):
+    client = HttpControlClient(lambda http: make_server(SETTINGS + http))
+    paths = set(re.findall(r'href="(/[^"]*)"', client.http_request("GET", "/", None)[1].decode()))
+    assert {"/phones", "/calls"} <= paths
+    assert {path: client.http_request("GET", path, None)[0] for path in paths} == dict.fromkeys(paths, 200)
+
+
 def test_console_shows_ladder_diagram_of_traced_call(make_server):
     settings = SETTINGS + '[dialog]\nenabled = true\nprofiles = ["caller"]\n'
     client = HttpControlClient(lambda http: make_server(settings + http, "sip", POLICY))

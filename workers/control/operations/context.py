@@ -54,8 +54,8 @@ class OperationContext:
 
     @property
     def has_database(self) -> bool:
-        """True if the server has an SQL database, and so can have customers."""
-        return bool(self.config.storage.sql_urls)
+        """True if the server uses an SQL database, and so can have customers. The default URL alone is no database."""
+        return self.config.needs_storage_process and bool(self.config.storage.sql_urls)
 
     def read(self, query: Callable[[Connection], ResultT], table: str = "subscriber") -> ResultT:
         """Run a query on the first database that is reachable. Errors name `table`."""
