@@ -24,6 +24,7 @@ Exit status: 1 if a case fails, 77 if namespaces are not permitted.
 from __future__ import annotations
 
 import argparse
+import gc
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -72,7 +73,9 @@ def _run_host_fault(layout: Layout, options: argparse.Namespace, directory: Path
 
 def _run_layouts(options: argparse.Namespace, directory: Path) -> tuple[LoadTestJsonReport, bool]:
     report = {}
+    gc.disable()  # every case is kept, and a full collection would stop all parties for seconds
     for name in options.layouts:
+        gc.collect()
         layout = select_layout(name, options)
         if not options.manager:
             report[name] = _run_layout(layout, options, directory / name)

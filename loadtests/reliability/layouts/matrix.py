@@ -19,7 +19,7 @@ from loadtests.reliability.ledger.audit import merge_cdrs
 
 _WAVE_TIMEOUT_S: Final = 400.0
 _CDR_DELAY_S: Final = 8.0
-_CASE_INTERVAL_S: Final = 0.05
+_CASE_INTERVAL_S: Final = 0.05  # for each place, because every node handles each call's record on the same cores
 _LAST_STEP_S: Final = 0.2  # until each case has begun its last step before the fault
 _LAST_MOMENT_S: Final = 0.3  # enough for replication, but too short for a retransmission
 _TRACED_LINES: Final = ("cseq", "call-id", "c=", "m=")
@@ -140,7 +140,7 @@ class Matrix:
                 wave[case] = scenario
                 self.cases.append(case)
                 self._deployment.spawn(self._run_case(scenario, case))
-                await Sleep(_CASE_INTERVAL_S)
+                await Sleep(_CASE_INTERVAL_S * len(self._deployment.serving))
             if scenario.state in ("user", "pings", "replays") and fault:
                 await _wait_for_checkpoints(wave)
         return wave
