@@ -33,7 +33,6 @@ from workers.clusterer.verdicts import VerdictPublisher
 from workers.runtime.child import ChildProcessContext, ReloadCommitCallback
 from workers.settings.cluster import DEFAULT_CLUSTER_TIMERS, read_cluster_secret_key
 from workers.system.clocks import monotonic_ms, wall_ms
-from workers.system.priority import yield_cpu
 
 _FRAME_RECEIVE_BATCH_SIZE: Final = 8  # frames received between two clock checks
 # maximum time spent receiving before heartbeats and timers run
@@ -87,7 +86,6 @@ class ClustererProcess:
         self.status_reporter = self._create_status_reporter()
         self.syncer_of_profile_and_rate_counts = CallAndRateCountReplicator(process_context, self.clusters_by_id)
         self.replication_loop_pacer = ReplicationThrottle(relays_datagrams=config.cluster.anycast)
-        self.should_yield_cpu = False  # busy enough that the CPU should be yielded
         self.next_tick_at = self.next_status_report_at = self.next_sharing_tag_check_at = (
             self.next_profile_and_rate_sync_at
         ) = 0
@@ -157,10 +155,7 @@ class ClustererProcess:
         if sleep_ms:
             self.next_tick_at = 0
             return self.poller_for_shutdown_events.poll(sleep_ms) or self.bus.poller.poll(0)
-        poll_timeout = self.prepare_poll_timeout_ms()
-        if poll_timeout == 0 and self.should_yield_cpu:
-            yield_cpu()
-        return self.bus.poller.poll(poll_timeout)
+        return self.bus.poller.poll(self.prepare_poll_timeout_ms())
 
     def _sleep_ms_before_next_batch(self) -> int:
         """Return how many ms to sleep so that record changes accumulate and are sent as a batch.
@@ -173,7 +168,6 @@ class ClustererProcess:
         self.replicated_record_count = sent + applied
         sleep_ms = self.replication_loop_pacer.sleep_ms_before_next_batch(sent, applied, time.thread_time_ns())
         is_peer_waiting = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield_cpu = is_peer_waiting or self.replication_loop_pacer.last_iteration_exceeded_cpu_limit
         return 0 if is_peer_waiting else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
@@ -293,8 +287,6 @@ class ClustererProcess:
                     self.bus.traffic_counters["bad_frames"] += 1
                 else:
                     cluster.on_frame(frame, now, wall)
-                    if self.should_yield_cpu or len(frames) > 1:
-                        yield_cpu()
             has_frames |= bool(frames)
             now = monotonic_ms()
             if len(frames) < _FRAME_RECEIVE_BATCH_SIZE or now >= deadline:

@@ -21,7 +21,6 @@ _BURST_RECORDS_PER_MS: Final = 0.25
 MAX_BURST_ITERATIONS: Final = 100
 _BURST_ITERATIONS_PER_MS: Final = 0.04
 TRICKLE_SLEEP_MS: Final = 20
-CPU_TIME_BEFORE_YIELDING_NS: Final = 300_000  # CPU time after which the process yields
 
 
 class ReplicationThrottle:
@@ -31,6 +30,7 @@ class ReplicationThrottle:
     Batching spreads the fixed cost of a step over more changes. Times are in ms.
 
     With `relays_datagrams`, as with anycast, SIP messages wait for the loop, so it sleeps only under heavy load.
+    The loop never yields the CPU: on a busy machine each yield costs a scheduling round, and peers lag by seconds.
     """
 
     def __init__(self, relays_datagrams: bool = False) -> None:
@@ -41,8 +41,6 @@ class ReplicationThrottle:
         self._applied_record_count = 0
         self._last_cpu_time_ns = self._last_tick_at = 0
         self._burst_credit = 0.0  # in records
-        # the last iteration exceeded `CPU_TIME_BEFORE_YIELDING_NS`
-        self.last_iteration_exceeded_cpu_limit = False
 
     def on_tick(self, now: int) -> None:
         """Record that a replication step starts now, and compute when the next one may start.
@@ -65,7 +63,6 @@ class ReplicationThrottle:
         records sent, records applied and CPU time.
         """
         iteration_ns, self._last_cpu_time_ns = cpu_time_ns - self._last_cpu_time_ns, cpu_time_ns
-        self.last_iteration_exceeded_cpu_limit = iteration_ns >= CPU_TIME_BEFORE_YIELDING_NS
         new_records, self._sent_record_count = sent_records - self._sent_record_count, sent_records
         newly_applied = applied_records - self._applied_record_count
         self._applied_record_count = applied_records
