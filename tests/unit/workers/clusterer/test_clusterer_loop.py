@@ -527,7 +527,7 @@ class Paced:
 def paced(world: World, monkeypatch: pytest.MonkeyPatch) -> Paced:
     fixture = Paced(world)
     fixture.actions = []
-    monkeypatch.setattr(module, "yield_cpu", lambda: fixture.actions.append("yield"))
+    monkeypatch.setattr(os, "sched_yield", lambda: fixture.actions.append("yield"))
     return fixture
 
 
@@ -618,12 +618,11 @@ def test_tag_of_unreachable_node_is_checked_five_times_a_second(paced, world):
         ("records", 2_000_000, False, 9_000, ["nap 20", "wait 0"]),
         ("applied", 2_000_000, False, 9_000, ["nap 5", "wait 0"]),
         ("records", 0, True, 9_000, ["wait 1000"]),  # another node waits for a snapshot
-        ("records", 0, True, 0, ["yield", "wait 0"]),
-        ("", 300_000, False, 0, ["yield", "wait 0"]),
-        ("", 299_999, False, 0, ["wait 0"]),
+        ("records", 0, True, 0, ["wait 0"]),
+        ("", 2_000_000, False, 0, ["wait 0"]),
     ],
 )
-def test_yields_cpu_after_heavy_work(paced, world, work, used_ns, is_waited_for, next_ticks, expected):
+def test_sleeps_after_heavy_work(paced, world, work, used_ns, is_waited_for, next_ticks, expected):
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = next_ticks, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
@@ -643,9 +642,6 @@ def test_short_burst_is_replicated_without_sleeping():
     assert sleeps == [0, throttling.MIN_SLEEP_BETWEEN_BATCHES_MS, 0]
 
 
-def test_yields_cpu_between_frames(paced):
-    results = []
-    for paced.process.should_yield_cpu, frames in ((False, 1), (False, 2), (True, 1)):
-        paced.actions.clear(), paced.run_iteration(frames=frames)
-        results.append(len(paced.actions))
-    assert results == [0, 2, 1]
+def test_backlog_of_frames_is_handled_without_yielding_the_cpu(paced):
+    paced.run_iteration(frames=20)
+    assert (paced.actions, paced.world.inbox) == ([], [])

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from workers.clusterer.process import ClustererProcess
 from workers.clusterer.throttle import (
-    CPU_TIME_BEFORE_YIELDING_NS,
     MAX_BURST_RECORDS,
     MAX_SLEEP_BETWEEN_BATCHES_MS,
     MAX_TICK_CREDIT_FROM_IDLE_TIME_MS,
@@ -111,19 +110,6 @@ def test_clusterer_naps_after_busy_iteration():
         )
         == 0
     )
-
-
-def test_long_iteration_is_detected_for_yielding_cpu():
-    pacing = ReplicationThrottle()
-    results = []
-    for used_ns in (
-        CPU_TIME_BEFORE_YIELDING_NS - 1,
-        2 * CPU_TIME_BEFORE_YIELDING_NS - 1,
-        2 * CPU_TIME_BEFORE_YIELDING_NS,
-    ):
-        pacing.sleep_ms_before_next_batch(0, 0, used_ns)
-        results.append(pacing.last_iteration_exceeded_cpu_limit)
-    assert results == [False, True, False]
 
 
 def test_short_burst_is_replicated_without_a_nap():
