@@ -1,6 +1,6 @@
 """The records of the user directory: the node's one copy of the tenants, the users with their credentials, and aliases.
 
-It is complete, so unlike a cache it can tell that a number is nobody's. trunk_records.py describes its indexes of
+It is complete, so unlike a cache it can tell that a number is unassigned. trunk_records.py describes its indexes of
 networks and number blocks. Only the storage process writes it (workers/storage/directory_loader.py).
 
 A key is the kind of record and a name. A short name is followed by its domain, because every tenant may have it. The
@@ -41,7 +41,7 @@ def is_public_number(name: str) -> bool:
 
 
 class Profile:
-    """How a user is presented to others."""
+    """A user's caller ID: the public number and the display name."""
 
     def __init__(self, number: str, display_name: str) -> None:
         self.number = number
@@ -53,7 +53,7 @@ class Profile:
 
 
 class TenantRecord(NamedTuple):
-    """What the users of a domain have in common. `settings` is the stored text."""
+    """The values that the users of a domain inherit. `settings` is the stored text."""
 
     name: str = ""
     number: str = ""
@@ -135,7 +135,7 @@ class DirectoryRecords:
         return state is not None and now < self._expires_at and state.is_complete
 
     def get(self, kind: bytes, name: str, domain: str, now: int) -> ValuesByDomain | None:
-        """Return the record for a name, which is empty if nobody has it. Return None if only the database knows."""
+        """Return the record for a name, which is empty if it is unassigned. Return None if only the database knows."""
         # A writer marks the directory as incomplete before it drops a record, so the state is read last.
         values, state = self.read(self.build_key(kind, name, domain)), self.read_state()
         if state is None or now >= self._expires_at:

@@ -76,7 +76,7 @@ class MediaMover(Mover, CallObserver):
     # -- moves ------------------------------------------------------------------------------------
 
     def request_check(self, call: Dialog) -> None:
-        """Have the responsible worker check a call's relays, and move it if necessary."""
+        """Ask the responsible worker to check a call's relays, and to move it if necessary."""
         self._send_check_request(call)
 
     def on_check_request(self, message: bytes) -> None:

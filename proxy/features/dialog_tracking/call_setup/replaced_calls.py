@@ -84,7 +84,7 @@ def _identify_call(call: DialogView) -> tuple[bytes, bytes, bytes]:
 
 
 def _cancel(call: Dialog) -> None:
-    """Have a call's worker cancel it at the next sweep. It leaves its profiles now, to make room for the new call."""
+    """Mark a call to be cancelled at the next sweep. It leaves its profiles now, to make room for the new call."""
     call.update_or_retry(_request_cancellation)
     if call.has_flag(FLAG_END_REQUESTED):
         call.release_profiles()

@@ -145,14 +145,14 @@ def store_pending_invite_state(dialog: Dialog, fork: Fork, worker_pid: int) -> N
 
 
 def _store_remote_phones(dialog: Dialog, fork: Fork) -> None:
-    """Have the next write store the phones that a fork calls through their home nodes."""
+    """Store, with the next write, the phones that a fork calls through their home nodes."""
     targets = [branch.target for branch in fork.branches if branch.target.remote_binding is not None]
     phones = [describe_remote_phone(fork.worker, target) for target in targets]
     dialog.queue_optional_field_for_next_write(REMOTE_PHONES_FIELD, encode_remote_phones(phones))
 
 
 def remove_pending_invite_on_next_write(dialog: Dialog) -> None:
-    """Have the next write of the dialog record remove the stored INVITE and its branches.
+    """Remove the stored INVITE and its branches with the dialog record's next write.
 
     They serve only to take over an unanswered call, so they are not needed after the final
     response.

@@ -60,7 +60,7 @@ class ByeTracker:
             self._gateway_bye_times[dialog.key] = dialog.bye_received_ms
 
     def remember_pending_bye(self, dialog: Dialog) -> None:
-        """Let a BYE take precedence over failed pings, unless its leg is not connected and so cannot end the call."""
+        """Give a BYE precedence over failed pings, unless its leg is not connected and so cannot end the call."""
         if not dialog.sender().is_confirmed:
             return
         if len(self._pending_byes) >= _MAX_PENDING_BYES:
@@ -169,7 +169,7 @@ def _note_pending_bye(sender: Party, cseq: int, now: int) -> bool:
 
 
 def _correct_failed_ping(dialog: Dialog, status: int, has_arrived: bool) -> None:
-    """Let a BYE take precedence over a ping that it has made fail, if the worker that sent the ping did not know of it.
+    """Give a BYE precedence over a ping that it has made fail, if the worker that sent the ping did not know of it.
 
     `dialog` shows the record as it was when the BYE arrived. If the call had ended by then, the BYE may be a
     retransmission. It counts if the gateway has sent or accepted it, because the gateway then had not lost the call.
