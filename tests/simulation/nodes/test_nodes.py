@@ -118,8 +118,11 @@ def test_seed_that_has_failed(simulate, arguments):
 
 
 def test_lost_reinvite_excuses_no_silence_after_its_retransmission(simulate):
-    before = "from proxy.features.media_moves import audio_check, mover; audio_check._choose_remedy = lambda *_: None\n"
-    before += "mover.MediaMover.on_ack_during_move = lambda *_: None"  # only then does this seed lose a re-INVITE
+    """This seed loses a re-INVITE only with the timing of a move that an ACK does not restart."""
+    before = "from proxy.features.media_moves import audio_check, mover\n"
+    before += "mover.MediaMover.on_ack_during_move = lambda *_: None\n"
+    assert simulate("9001007", "--faults=links", before=before).returncode == 0
+    before += "audio_check._choose_remedy = lambda *_: None"
     assert ": silent" in simulate("9001007", "--faults=links", before=before).stdout
 
 
