@@ -15,7 +15,12 @@ from proxy.constants import LISTENER_ID_FOR_OWN_REQUESTS, VIA_BRANCH_MAGIC_COOKI
 from proxy.core.request import ServerRequest
 from proxy.dialog.billing.rejection_sources import REJECTED_BY_OVERLOAD_CONTROL
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.feature_state.bridge import CallPartyReference, ParkingState
+from proxy.dialog.feature_state.bridge import (
+    SDP_RENEGOTIATION_STEPS,
+    STEP_AWAITING_TARGET_OFFER,
+    CallPartyReference,
+    ParkingState,
+)
 from proxy.dialog.feature_state.bridged import recompute_bridge_flag
 from proxy.dialog.legs.local_requests import B2BUA_ALLOW_LINE
 from proxy.dialog.profiles import PARKED_CALLS_PROFILE
@@ -100,6 +105,8 @@ class CallParkingUas:
             return 405
         if message.method not in ("INVITE", "UPDATE"):
             return 200
+        if _is_being_retrieved(local_dialog):
+            return 491  # the other party would never get this offer
         server = self.worker.transaction_layer.server_transactions.find(message.method, server_transaction_key(message))
         request = None if server is None else server.transaction_user
         if not isinstance(request, ServerRequest):
@@ -270,6 +277,14 @@ class Invite2xxRetransmitter(TimerOwner):
         interval = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
         self.elapsed_s += interval
         layer.timers.start(now, interval, self, 0)
+
+
+def _is_being_retrieved(local_dialog: Dialog) -> bool:
+    """Return True for both the retrieving and the parked call, until they are bridged."""
+    parking_state, transfer = local_dialog.parking, local_dialog.transfer
+    if parking_state is not None and parking_state.retrieved_call_key:
+        return True
+    return transfer is not None and transfer.step in (STEP_AWAITING_TARGET_OFFER, *SDP_RENEGOTIATION_STEPS)
 
 
 def _is_audio_or_no_offer(message: Message) -> bool:

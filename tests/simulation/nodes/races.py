@@ -147,6 +147,22 @@ async def retrieve_with_slow_replication(case: Case) -> None:
         await case.talk(retrieving, parked)
 
 
+async def offer_during_retrieval(case: Case, is_from_parked: bool) -> None:
+    """A party sends a re-INVITE before the two calls are bridged. It may get 200 only from the other party."""
+    phone, colleague, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
+    parked, transferor = await case.connect(case.carrier(0), phone)
+    await case.refer(transferor, slot)
+    await Sleep(2)
+    case.deployment.replication_lag_s = 0.3
+    colleague.sdp = colleague.sdp.replace("RTP/AVP ", "RTP/AVP 9 ")
+    retrieving = case.dial(colleague, slot)
+    await expect("the offer to be requested", lambda: retrieving.received_reinvite_count)
+    sender = parked if is_from_parked else retrieving
+    await case.request("the re-INVITE", lambda done: sender.agent.reinvite(sender, lambda x: done(x, None)), 491)
+    await Sleep(3)
+    await case.talk(retrieving, parked)
+
+
 async def acknowledge_at_other_node(case: Case) -> None:
     """The only ACK for a failure reaches a node that has no record of the call yet."""
     case.phones_retransmit = False
@@ -173,6 +189,7 @@ RACES: Final[list[tuple[str, Race]]] = [
     ("anycast", lose_ringing),
     ("anycast", retrieve_at_other_node),
     ("anycast", retrieve_with_slow_replication),
+    *(("anycast", partial(offer_during_retrieval, is_from_parked=each)) for each in (False, True)),
     ("anycast", acknowledge_at_other_node),
 ]
 
