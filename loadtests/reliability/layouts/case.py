@@ -25,6 +25,7 @@ class Bill(NamedTuple):
     callee: Leg
     payer: Party | None  # None if any payer is right
     caller: Leg | None  # if given, the call may end at any time between the caller's BYE and its response
+    resumed_at: float  # when the last pause of a node has ended, before which that node cannot see the answer
 
 
 class Case:
@@ -124,8 +125,9 @@ class Case:
     async def answer(self, callee: Leg, payer: Party | None = None, caller: Leg | None = None) -> Leg:
         """Answer a call, which must then get a CDR."""
         callee.agent.send_final_response(callee, 200)
+        resumed_at = max(self.deployment.paused_until.values(), default=0.0)
         await expect(f"an ACK at {callee.agent.role}", lambda: callee.first_acked_at)
-        self._bills.append(Bill(callee, payer, caller))
+        self._bills.append(Bill(callee, payer, caller, resumed_at))
         return callee
 
     async def connect(self, caller: Party, callee: Party | None = None, headers: str = "") -> tuple[Leg, Leg]:
@@ -194,7 +196,7 @@ class Case:
         for call_id, ending in self._endings.items():
             if (endings := [(cdr["reason"], cdr["code"]) for cdr in cdrs if cdr["call_id"] == call_id]) != [ending]:
                 yield f"the CDRs say {endings}, not {ending}"
-        for leg, payer, caller in self._bills:
+        for leg, payer, caller, resumed_at in self._bills:
             found = [*{str(cdr): cdr for cdr in cdrs if cdr["callee_tag"] == leg.local_tag}.values()]
             if len(found) != 1:
                 yield f"{len(found)} CDRs for the call to {leg.agent.role}: {found}"
@@ -208,6 +210,8 @@ class Case:
             if caller is not None:
                 end = min(max(caller.ended_at, leg.final_response_at + cdr["duration"]), caller.bye_completed_at)
                 seconds = end - leg.final_response_at
+            unseen_s = max(resumed_at - leg.final_response_at, 0)
+            seconds = min(max(cdr["duration"], seconds - unseen_s), seconds)
             if self.fault == "blackout and wipe" and "inferred" in cdr:
                 seconds = min(seconds, cdr["duration"])  # the time of the power cut was on the erased disk
             # the CDR of a transferred call runs on after the transferor has left

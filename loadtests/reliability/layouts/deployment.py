@@ -59,6 +59,7 @@ class Deployment(ABC):
         self.serving = [nodes[0] for nodes in layout.places]  # by place: the node that gets its datagrams
         self.parties: dict[Address, Party] = {}
         self.gateways: dict[str, Party] = {}
+        self.paused_until: dict[int, float] = {}  # by node
         self.relays: dict[int, NodeRelay] = {}  # by node; only with real processes
         self.random = random.Random(seed)
         self.serials: dict[str, Iterator[int]] = defaultdict(lambda: count(1))  # by what they number

@@ -65,7 +65,8 @@ def _select_scenarios(options: argparse.Namespace) -> dict[str, Scenario]:
 def count_users(layout: Layout, options: argparse.Namespace) -> int:
     """Return a number of subscribers that is enough for a run."""
     selected = _select_scenarios(options)
-    per_wave = 3 * len(selected) * len(layout.party_places) ** 2 + traffic.MAX_NEW_USERS * ("new-users" in selected)
+    cases = sum(len(layout.party_places) ** max(each.party_count, 2) for each in selected.values())
+    per_wave = 3 * cases + traffic.MAX_NEW_USERS * ("new-users" in selected)
     return int(per_wave * options.repeat * min(len(options.faults), len(layout.faults) + 1) * (2 - options.quick))
 
 

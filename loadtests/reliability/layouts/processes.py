@@ -73,7 +73,6 @@ class ProcessDeployment(Deployment):
         self._threads = stack.enter_context(ThreadPoolExecutor())
         self._push_service = stack.enter_context(FakePushService(PHONES_IP))
         self._sockets: dict[Party, socket.socket] = {}
-        self._paused_until: dict[int, float] = {}
         self._start_by_node: dict[int, Future[None]] = {}  # of the running nodes
         self.longest_lag_s = 0.0  # for how long the parties have not run
         shared_url = self._create_shared_database(stack) if layout.has_shared_database else ""
@@ -202,7 +201,7 @@ class ProcessDeployment(Deployment):
 
     def pause(self, node: int, seconds: float) -> None:
         self.nodes[node].suspend_all_processes()
-        self._paused_until[node] = self.scheduler.now + seconds
+        self.paused_until[node] = self.scheduler.now + seconds
         self.scheduler.call_later(seconds, self.nodes[node].resume_all_processes)
 
     def is_serving(self, node: int) -> bool:
@@ -235,7 +234,7 @@ class ProcessDeployment(Deployment):
         return await self.run_in_thread("a response from the REST API", send)
 
     async def run_command(self, node: int, name: str, **parameters: object) -> Any:
-        if (pause_s := self._paused_until.get(node, 0.0) - self.scheduler.now) > 0:
+        if (pause_s := self.paused_until.get(node, 0.0) - self.scheduler.now) > 0:
             await Sleep(pause_s + _WAKE_UP_S)
         try:
             return await self.run_in_thread(f"the result of {name}", partial(self.nodes[node].ctl, name, **parameters))
