@@ -80,7 +80,7 @@ class ConfiguredGatewayTables(NamedTuple):
         return self.uses_rtpengine_table or any(gateway_set.table for gateway_set in self.gateway_sets.values())
 
     @property
-    def load_inputs(self) -> tuple[bool, dict[str, tuple[str, set[str]]]]:
+    def load_inputs(self) -> tuple[bool, Mapping[str, tuple[str, set[str]]]]:
         """The settings on which the result of a load depends. A member's name hides a row with the same name."""
         sets = {name: (each.table, {*each.members}) for name, each in self.gateway_sets.items()}
         return self.uses_rtpengine_table, sets
