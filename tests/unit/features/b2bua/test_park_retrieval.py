@@ -75,11 +75,14 @@ def test_changed_media_port_of_parked_caller_is_renegotiated(tmp_path):
     assert_bridged(harness)
 
 
-def test_retriever_may_send_reinvite_before_bridging(tmp_path):
+def test_new_port_that_the_retriever_offers_before_bridging_reaches_the_parked_caller(tmp_path):
     harness = ParkRetrieval(tmp_path)
-    desk, more = harness.desk, build_sdp(5000, host="192.0.2.1") + "m=video 7000 RTP/AVP 34\r\n"
-    harness.send(desk, desk.in_dialog("INVITE", headers=SDP, body=more))
-    assert len(parse_sdp(desk.final_response().body).streams) == 2
+    desk, carrier, moved = harness.desk, harness.carrier, build_sdp(5002, host="192.0.2.1")
+    harness.send(desk, desk.in_dialog("INVITE", headers=SDP, body=moved))
+    assert desk.final_response().status == 491
+    harness.answer(carrier, CARRIER_SDP)
+    harness.send(desk, desk.in_dialog("INVITE", headers=SDP, body=moved))
+    assert media_of(carrier.last("INVITE").body) == media_of(moved)
 
 
 def test_second_retriever_gets_486(tmp_path):
