@@ -16,6 +16,8 @@ from loadtests.reliability.layouts.case import Case
 from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.faults import FAULTS
+from loadtests.reliability.layouts.parties import Party
+from loadtests.reliability.ledger.agent import Leg
 from tests.simulation.nodes.layouts import simulate_layout
 from tests.support.cluster.simulated_machine import Machine
 
@@ -130,17 +132,25 @@ async def retrieve_at_other_node(case: Case) -> None:
     await case.talk(retrieving, parked)
 
 
+async def _park_for_other_codec(case: Case) -> tuple[Leg, Party, str]:
+    """Park a call at place 0; return its leg, a phone at place 1 that can retrieve it, and the slot.
+
+    That phone offers another codec, so the parked party's SDP is no answer, and the server asks for a new offer.
+    """
+    phone, retriever, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
+    parked, transferor = await case.connect(case.carrier(0), phone)
+    await case.refer(transferor, slot)
+    await Sleep(2)
+    retriever.sdp = retriever.sdp.replace("RTP/AVP ", "RTP/AVP 9 ")
+    return parked, retriever, slot
+
+
 async def retrieve_with_slow_replication(case: Case) -> None:
     """Each node notifies the other before its change has arrived there. Neither may override that change."""
     for lag_s in (0.07, 0.15, 0.3):
-        phone, colleague, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
-        parked, transferor = await case.connect(case.carrier(0), phone)
-        await case.refer(transferor, slot)
-        await Sleep(2)
+        parked, retriever, slot = await _park_for_other_codec(case)
         case.deployment.replication_lag_s = lag_s
-        # The parked party's SDP cannot answer an offer with another codec, so the retrieving phone is asked for one.
-        colleague.sdp = colleague.sdp.replace("RTP/AVP ", "RTP/AVP 9 ")
-        before, retrieving = parked.received_reinvite_count, case.dial(colleague, slot)
+        before, retrieving = parked.received_reinvite_count, case.dial(retriever, slot)
         await expect("the parked caller to be connected", lambda x=parked, n=before: x.received_reinvite_count > n, 4)
         await Sleep(3)
         case.deployment.replication_lag_s = 0.0
@@ -149,13 +159,9 @@ async def retrieve_with_slow_replication(case: Case) -> None:
 
 async def offer_during_retrieval(case: Case, is_from_parked: bool) -> None:
     """A party sends a re-INVITE before the two calls are bridged. It may get 200 only from the other party."""
-    phone, colleague, slot = await case.phone(0), await case.phone(1), case.new_number("7", 4)
-    parked, transferor = await case.connect(case.carrier(0), phone)
-    await case.refer(transferor, slot)
-    await Sleep(2)
+    parked, retriever, slot = await _park_for_other_codec(case)
     case.deployment.replication_lag_s = 0.3
-    colleague.sdp = colleague.sdp.replace("RTP/AVP ", "RTP/AVP 9 ")
-    retrieving = case.dial(colleague, slot)
+    retrieving = case.dial(retriever, slot)
     await expect("the offer to be requested", lambda: retrieving.received_reinvite_count)
     sender = parked if is_from_parked else retrieving
     await case.request("the re-INVITE", lambda done: sender.agent.reinvite(sender, lambda x: done(x, None)), 491)
