@@ -347,7 +347,7 @@ def _cancel_matches_invite(cancel: Message, invite: Message) -> bool:
 @cython.cfunc  # type: ignore[untyped-decorator]
 @cython.locals(worker=WorkerContext, response=Message, source=Address, client=Transaction)  # type: ignore[untyped-decorator]
 def _check_connection_of_response(worker: WorkerContext, response: Message, source: Address) -> None:
-    """Let an INVITE follow its response to a new connection, if the one on which it was sent has closed."""
+    """Move an INVITE to the connection of its response, if the connection on which it was sent has closed."""
     client = worker.transaction_layer.find_client_transaction(response.branch, "INVITE")
     if client is None or not client.address.flow or client.address.flow == source.flow:
         return

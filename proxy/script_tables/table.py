@@ -46,9 +46,7 @@ RecordUpdateFunction = Callable[[ScriptTableRecord, VersionAndNodeId], ScriptTab
 
 
 class KeyValueTableContext(NamedTuple):
-    """What one process needs in order to use the policy's key-value tables: the node ID, the clocks
-    and the statistics counters.
-    """
+    """A process's node ID, clocks and counters, for its use of the policy's key-value tables."""
 
     node_id: int
     clock: HybridClock

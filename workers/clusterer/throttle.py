@@ -30,7 +30,7 @@ class ReplicationThrottle:
     Batching spreads the fixed cost of a step over more changes. Times are in ms.
 
     With `relays_datagrams`, as with anycast, SIP messages wait for the loop, so it sleeps only under heavy load.
-    The loop never yields the CPU: on a busy machine each yield costs a scheduling round, and peers lag by seconds.
+    The loop never yields the CPU: on a busy machine each yield costs a scheduling round, and replication lags.
     """
 
     def __init__(self, relays_datagrams: bool = False) -> None:

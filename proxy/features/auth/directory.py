@@ -71,7 +71,7 @@ class UserDirectory:
     async def find_owner(self, number: str, domain: str) -> DirectoryEntry | None:
         """Return the user who has a name, alias or block in `domain`, or a public number in any local domain.
 
-        A public number that several other domains have is nobody's. Raise DirectoryUnavailable if a query fails.
+        A public number in several other domains has no owner. Raise DirectoryUnavailable if a query fails.
         """
         if not number or len(number) > _MAX_NAME_CHARS or not number.isprintable():
             return None
