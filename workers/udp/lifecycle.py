@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 SHUTDOWN_RESPONSE_WAIT_S: Final = 3.0
-SHUTDOWN_ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
+SHUTDOWN_ACK_WAIT_S: Final = 1.0  # for the ACK of the last final response, within that time
 _TYPICAL_RESTART_S: Final = 1.0  # without systemd, the requests of that time come as retransmissions
 _MANY_TRANSACTIONS: Final = 5_000  # too many to count at every heartbeat
 _SLOW_CENSUS_S: Final = 1.0
@@ -71,12 +71,11 @@ class WorkerLifecycle:
             self.supervisor_fd_poller.register(fd, select.POLLIN)
         self.current_supervisor_command = WorkerCommand.INITIALIZE
         self.seen_worker_table_version = -1
-        # times of the shutdown command and the last final INVITE response
-        self.stopping_since = self.last_final_invite_response_at = 0.0
+        self.stopping_since = 0.0  # the time of the shutdown command
+        self.acks_expected_until = 0.0  # during the shutdown
         self.must_senders_fail_over = False  # during the shutdown
         self.census, self.census_at = TransactionCensus(self.worker.transaction_layer), 0.0
         self.last_layer_size = 0  # in capacity slots, at the last progress report
-        self.pending_invite_count = 0  # INVITEs without a final response
         # called when rejecting starts or stops
         self.on_request_rejection_change = on_request_rejection_change
         self.job_handover: JobHandover | None = None  # None without dialog tracking
@@ -215,6 +214,8 @@ class WorkerLifecycle:
     def _report_drain_progress(self) -> None:
         """Report the draining phase and the number of unfinished requests to the supervisor."""
         self._update_census()
+        if self.census.pending_invite_count:
+            self.acks_expected_until = self.worker.now + SHUTDOWN_ACK_WAIT_S
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_acks_or_retransmissions()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
@@ -259,15 +260,8 @@ class WorkerLifecycle:
         worker, layer = self.worker, self.worker.transaction_layer
         if not self.worker_table.is_stopping:
             return bool(len(layer.server_transactions) + len(layer.client_transactions))
-        if worker.now - self.stopping_since >= SHUTDOWN_RESPONSE_WAIT_S + SHUTDOWN_ACK_WAIT_S:
-            return False  # on a busy node, some call has always just been answered
-        previous_count, self.pending_invite_count = self.pending_invite_count, self.census.pending_invite_count
-        if self.pending_invite_count < previous_count:
-            self.last_final_invite_response_at = worker.now
-        return (
-            self.last_final_invite_response_at > 0
-            and worker.now - self.last_final_invite_response_at < SHUTDOWN_ACK_WAIT_S
-        )
+        # On a busy node, some call has always just been answered.
+        return worker.now < min(self.acks_expected_until, self.stopping_since + SHUTDOWN_RESPONSE_WAIT_S)
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return `policy`, wrapped to reject or drop new requests if this worker is about to exit.

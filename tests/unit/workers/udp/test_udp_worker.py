@@ -83,7 +83,7 @@ from workers.tables.users import ADDRESS_CACHED_TABLE_ID, DIALPLAN_CACHED_TABLE_
 from workers.udp.authentication import ROWS_SERIALIZED_PER_BATCH, setup_database_access
 from workers.udp.event_loop import HEARTBEAT_INTERVAL_S
 from workers.udp.gateways import GatewayConfigUpdater
-from workers.udp.lifecycle import SHUTDOWN_ACK_WAIT_S, WorkerLifecycle
+from workers.udp.lifecycle import WorkerLifecycle
 from workers.udp.media import MediaRelayListUpdater
 from workers.udp.process import (
     MAX_DATAGRAMS_BUFFERED_AT_STARTUP,
@@ -323,11 +323,7 @@ def stopping(ringing: int) -> WorkerLifecycle:
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.worker_table = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
-    (lifecycle.stopping_since, lifecycle.last_final_invite_response_at, lifecycle.pending_invite_count) = (
-        100.0,
-        0.0,
-        0,
-    )
+    lifecycle.stopping_since, lifecycle.acks_expected_until = 100.0, 0.0
     lifecycle.census = SimpleNamespace(pending_count=ringing, pending_invite_count=ringing)
     return lifecycle
 
@@ -365,19 +361,26 @@ def test_answered_calls_are_no_unfinished_work():
     assert lifecycle.count_unfinished_requests() == 3, "a policy's pending lookups count too"
 
 
-def test_the_ack_of_a_call_that_was_just_answered_is_waited_for():
+@pytest.mark.parametrize(
+    ("answered_after_s", "empty_after_s"),
+    [(0.0, 0.0), (0.25, 1.0), (1.5, 2.25), (2.75, 3.0), (60.0, 3.0)],
+    ids=["idle", "answered at once", "answered later", "answered at the last moment", "still ringing"],
+)
+def test_stopping_worker_waits_for_the_ack_but_for_three_seconds_at_most(answered_after_s, empty_after_s):
+    lifecycle, phases = stopping(0), {}
+    lifecycle.worker_index, lifecycle._update_census = 0, lambda: None
+    lifecycle.worker_table.report_phase = lambda _index, phase, _count: phases.setdefault(phase, elapsed_s)
+    for elapsed_s in (step / 4 for step in range(20)):
+        lifecycle.worker.now = lifecycle.stopping_since + elapsed_s
+        lifecycle.census = stopping(int(elapsed_s < answered_after_s)).census
+        lifecycle._report_drain_progress()
+    assert phases[WorkerPhase.EMPTY] == empty_after_s
+
+
+def test_replaced_worker_waits_for_as_long_as_a_call_rings():
     lifecycle = stopping(1)
-    assert not lifecycle.expects_acks_or_retransmissions()
-    lifecycle.worker.now, lifecycle.worker_table.is_stopping = 103.5, False
-    assert lifecycle.count_unfinished_requests() == 1, "a draining worker waits for as long as the call rings"
-    lifecycle.worker_table.is_stopping = True
-    lifecycle.census = stopping(0).census
-    assert lifecycle.expects_acks_or_retransmissions()
-    assert lifecycle.count_unfinished_requests() == 0
-    lifecycle.worker.now += SHUTDOWN_ACK_WAIT_S / 2
-    assert not lifecycle.expects_acks_or_retransmissions(), "late answers do not prolong the shutdown"
-    lifecycle.worker.now = lifecycle.stopping_since = 103.5 + SHUTDOWN_ACK_WAIT_S
-    assert not lifecycle.expects_acks_or_retransmissions()
+    lifecycle.worker.now, lifecycle.worker_table.is_stopping = 160.0, False
+    assert lifecycle.count_unfinished_requests() == 1
 
 
 @pytest.fixture
