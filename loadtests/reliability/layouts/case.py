@@ -25,7 +25,7 @@ class Bill(NamedTuple):
     callee: Leg
     payer: Party | None  # None if any payer is right
     caller: Leg | None  # if given, the call may end at any time between the caller's BYE and its response
-    resumed_at: float  # when the last pause of a node has ended, before which that node cannot see the answer
+    resumed_at: float  # the end of the last pause of a node in the call's path, which cannot see the answer earlier
 
 
 class Case:
@@ -125,7 +125,8 @@ class Case:
     async def answer(self, callee: Leg, payer: Party | None = None, caller: Leg | None = None) -> Leg:
         """Answer a call, which must then get a CDR."""
         callee.agent.send_final_response(callee, 200)
-        resumed_at = max(self.deployment.paused_until.values(), default=0.0)
+        callee_place = self.deployment.parties[callee.agent.address].place
+        resumed_at = self.deployment.find_end_of_pause([*self.places, callee_place])
         await expect(f"an ACK at {callee.agent.role}", lambda: callee.first_acked_at)
         self._bills.append(Bill(callee, payer, caller, resumed_at))
         return callee

@@ -117,6 +117,11 @@ class Deployment(ABC):
         for member in sorted(self.layout.places[place], key=node.__eq__):
             self.set_address(member, self.layout.is_anycast or member == node)
 
+    def find_end_of_pause(self, places: Iterable[int]) -> float:
+        """Return when the latest pause ends among the nodes that get the datagrams of these places, or 0."""
+        nodes = [self.serving[place] for place in places] if self.layout.routing == "fixed" else self.serving
+        return max(self.paused_until.get(node, 0.0) for node in nodes)
+
     def read_cdrs(self) -> list[Cdr]:
         """Return the CDRs of all nodes, including duplicates."""
         return [cdr for path in self.directory.glob(f"*/{setup.CDR_FILE}") for cdr in read_cdr_file(path)]
