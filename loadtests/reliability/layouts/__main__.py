@@ -8,6 +8,7 @@ policy of docs/provider.md. Each scenario runs with each party at each site or n
 of the layout, and after its repair. What the parties saw must agree with the CDRs, and they must hear each other
 through the nodes' rtpengines. The report has the longest silence of a plain call for each fault.
 One process plays all parties, and needs a core. If its longest pause, `lag_s`, is seconds, the machine is too busy.
+With more nodes than cores, calls that are not ringing continue one after the other, rather than at once, after a fault.
 
 The scenarios form five groups: `features`; `states`, plain calls that the fault meets in each state; `messages`,
 transactions that span anycast nodes; `traffic`, which begins during the fault; and `fraud`, calls that repeat the

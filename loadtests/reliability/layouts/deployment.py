@@ -53,6 +53,7 @@ class Deployment(ABC):
     """The base class of simulated and real nodes."""
 
     has_real_processes = False
+    resume_interval_s = 0.0  # between the cases that continue after a fault
 
     def __init__(self, layout: Layout, directory: Path, scheduler: Scheduler, seed: int) -> None:
         self.layout, self.directory, self.scheduler = layout, directory, scheduler
@@ -102,13 +103,13 @@ class Deployment(ABC):
             self.route(place, node)
         await self.start_all(self.serving if self.layout.is_cold else self.layout.nodes)
 
-    async def start_all(self, nodes: Iterable[int]) -> None:
-        """Start nodes, and wait until they are synchronised."""
+    async def start_all(self, nodes: Iterable[int], settling_s: float = 2.0) -> None:
+        """Start nodes, and wait until they have been synchronised for `settling_s`."""
         started = list(nodes)
         for node in started:
             self.start(node)
         await expect(f"the nodes {started} to serve", lambda: all(map(self.is_serving, started)), START_TIMEOUT_S)
-        await Sleep(2)
+        await Sleep(settling_s)
 
     def route(self, place: int, node: int) -> None:
         """Send a place's datagrams to a node, as keepalived or BGP would."""

@@ -97,7 +97,7 @@ async def _restart_node(deployment: Deployment) -> AsyncIterator[None]:
     """Restart a node that keeps its address."""
     node = deployment.serving[-1]
     await deployment.stop(node)
-    await deployment.start_all([node])
+    await deployment.start_all([node], settling_s=0)  # calls are ringing
     yield
 
 

@@ -25,7 +25,7 @@ _LAST_MOMENT_S: Final = 0.3  # enough for replication, but too short for a retra
 _TRACED_LINES: Final = ("cseq", "call-id", "c=", "m=")
 _SILENCE_ATTEMPTS: Final = 5  # a transaction lives for 32 s
 # By state. Replays take a minute to prepare, and ringing calls cannot wait long for the others.
-_START_ORDER: Final = {"replays": -1, "call setup": 1, "push": 1}
+_START_ORDER: Final = {"replays": -1, "call setup": 1, "push": 2}
 _GROUPS: Final = {
     "features": scenarios.SCENARIOS,
     "states": call_states.SCENARIOS,
@@ -64,10 +64,14 @@ def _select_scenarios(options: argparse.Namespace) -> dict[str, Scenario]:
 
 def count_users(layout: Layout, options: argparse.Namespace) -> int:
     """Return a number of subscribers that is enough for a run."""
-    selected = _select_scenarios(options)
-    cases = sum(len(layout.party_places) ** max(each.party_count, 2) for each in selected.values())
-    per_wave = 3 * cases + traffic.MAX_NEW_USERS * ("new-users" in selected)
-    return int(per_wave * options.repeat * min(len(options.faults), len(layout.faults) + 1) * (2 - options.quick))
+    faults = [name for name in options.faults if name in layout.faults] or options.faults[:1]
+    waves = ["", *faults, *("" for _ in faults if not options.quick)]
+    return int(options.repeat) * sum(
+        scenario.user_count
+        for fault, scenario in product(waves, _select_scenarios(options).values())
+        for places in product(layout.party_places, repeat=scenario.party_count)
+        if scenario.applies(layout, fault, places)
+    )
 
 
 class Matrix:
@@ -119,14 +123,20 @@ class Matrix:
         await Sleep(_LAST_MOMENT_S)
         self._deployment.trace(f"* {name}")
         async with fault.inject(self._deployment):
-            for case in wave:
-                case.is_fault_pending, case.is_repair_pending = False, fault.is_repaired_mid_call
+            await self._resume(wave, fault)
             await self._finish({case: scenario for case, scenario in wave.items() if scenario.state != "outage"})
         if fault.is_repaired_mid_call:
             await self._compare_nodes(f"after the {name}")
         for case in wave:
             case.is_repair_pending = False
         await self._finish(wave)
+
+    async def _resume(self, wave: dict[Case, Scenario], fault: Fault) -> None:
+        """Let the cases pass their checkpoints. On a small machine, those in which no timer runs take turns."""
+        for case, scenario in sorted(wave.items(), key=lambda item: _can_wait(item[1])):
+            if _can_wait(scenario) and self._deployment.resume_interval_s:
+                await Sleep(self._deployment.resume_interval_s)
+            case.is_fault_pending, case.is_repair_pending = False, fault.is_repaired_mid_call
 
     async def _compare_nodes(self, moment: str) -> None:
         if difference := await self._deployment.compare_nodes():
@@ -206,6 +216,10 @@ class Matrix:
             lines = data.decode().splitlines()
             if not data or any(f"{number}@".encode() in data for number in case.numbers):
                 print(text, *lines[:1], *(line for line in lines if line.lower().startswith(_TRACED_LINES)))
+
+
+def _can_wait(scenario: Scenario) -> bool:
+    return scenario in scenarios.SCENARIOS.values() and scenario.state not in ("call setup", "push", "outage")
 
 
 async def _wait_for_checkpoints(cases: Collection[Case]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import selectors
 import signal
 import socket
@@ -40,6 +41,7 @@ from workers.storage.setup import create_tables
 _WAKE_UP_S: Final = 0.2  # until a resumed node's heartbeats are current
 _COMPARISON_ATTEMPTS: Final = 10
 _PACKET_INTERVAL_S: Final = 0.2
+_RESUME_INTERVAL_S: Final = 0.1  # for each node that has no core of its own
 _API_PORT: Final = 8888
 _FIRST_ROUTING_TABLE: Final = 100  # one per place, from which its parties' datagrams are routed
 _SMALL_TABLES: Final = {"location": {"capacity": 10_000}, "dialog": {"capacity": 2_000}, "workers": {"udp": 2}}
@@ -66,6 +68,7 @@ class ProcessDeployment(Deployment):
         super().__init__(layout, directory, Scheduler(), options.seed)
         directory.mkdir()
         self._user_count = count_users(layout, options)
+        self.resume_interval_s = _RESUME_INTERVAL_S * max(len(layout.nodes) - len(os.sched_getaffinity(0)), 0)
         self.network = stack.enter_context(NamespaceNetwork(len(layout.nodes)))
         stack.enter_context(self.network.enter_namespace(PHONES_NAMESPACE))
         self._set_up_routing()

@@ -30,6 +30,7 @@ class Scenario(NamedTuple):
     needs_real_processes: bool = False
     # tells from the fault's name, which may be empty, and the parties' places whether the scenario is worth running
     applies: Callable[[Layout, str, Sequence[int]], bool] = lambda *_: True
+    user_count: int = 2  # the most subscribers that one case needs
 
 
 async def _expect_keepalive(phone: Party, server: str) -> None:
@@ -266,17 +267,18 @@ SCENARIOS: Final = {
     "attended-out": Scenario("Attended transfer", 2, "call", transfer_attended),
     "semi-attended": Scenario("Attended transfer", 2, "call", partial(transfer_attended, is_answered=False)),
     "park": Scenario("Park and retrieve", 3, "call", park),
-    "pickup": Scenario("Call pickup", 3, "call setup", partial(pick_up, is_from_carrier=False)),
+    "pickup": Scenario("Call pickup", 3, "call setup", partial(pick_up, is_from_carrier=False), user_count=3),
     "pickup-in": Scenario("Call pickup", 3, "call setup", partial(pick_up, is_from_carrier=True)),
     "blf": Scenario("BLF", 3, "subscription", busy_lamp),
     "limit": Scenario("Concurrent call limits", 2, "call", limit),
     "push": Scenario("Push notifications", 3, "push", push),
     "rest": Scenario("REST provisioning", 2, "user", provision, needs_real_processes=True),
-    "unseen-end": Scenario("Billing of a call that ends during an outage", 2, "outage", hang_up_unseen),
+    "unseen-end": Scenario("Billing of a call that ends during an outage", 2, "outage", hang_up_unseen, user_count=3),
     "unseen-end-no-pings": Scenario(
         "Billing of a call that ends during an outage",
         2,
         "outage",
         partial(hang_up_unseen, headers=f"{NO_PINGS_HEADER}: yes\r\n"),
+        user_count=3,
     ),
 }

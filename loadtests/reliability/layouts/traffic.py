@@ -13,7 +13,7 @@ from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.parties import Party
 from loadtests.reliability.layouts.scenarios import Scenario
 
-MAX_NEW_USERS: Final = 200
+_MAX_NEW_USERS: Final = 200
 _AFTERMATH_S: Final = 5.0
 _REGISTER_TIMEOUT_S: Final = 2.0  # after which a phone tries its other server
 
@@ -30,7 +30,7 @@ async def register_throughout(case: Case) -> None:
             statuses[phone] = status
 
     await case.wait_for_last_moment()
-    while len(case.phones) < MAX_NEW_USERS and (case.is_fault_pending or len(case.phones) < 20):
+    while len(case.phones) < _MAX_NEW_USERS and (case.is_fault_pending or len(case.phones) < 20):
         phone = case.new_phone(0)
         phone.register(partial(on_response, phone))
         await Sleep(0.1)
@@ -89,7 +89,7 @@ def _loses_site(_layout: Layout, fault: str, places: Sequence[int]) -> bool:
 
 
 SCENARIOS: Final = {
-    "new-users": Scenario("New registrations", 1, "user", register_throughout, True, _is_affected),
+    "new-users": Scenario("New registrations", 1, "user", register_throughout, True, _is_affected, _MAX_NEW_USERS),
     "bystanders": Scenario("Calls at another place", 2, "binding", call_throughout, applies=_is_elsewhere),
     "other-site": Scenario("Failover between sites", 2, "flows", switch_site, applies=_loses_site),
 }
