@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from random import Random
 
 import pytest
 from sqlalchemy import text
@@ -135,6 +136,26 @@ def test_both_nodes_route_by_the_old_deck_or_the_new_one(new_url, url, engine, t
             assert (command.result().returncode, command.result().stderr) == (0, "")
             assert [ask(node, "1") for node in nodes] == [name] * 2
         assert seen == {"none", "north", "south"}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_page_of_routes_is_a_slice_of_all_routes(engine, seed):
+    random = Random(seed)
+    groups = ("0", "1", "10", "2;0", "1.0", " 1", "x")
+
+    def spell(characters):
+        return "".join(random.choices(characters, k=random.randrange(4)))
+
+    rows = [{"groupid": random.choice(groups), "prefix": spell("0149" * 4 + "+ #A-?")} for _ in range(150)]
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO dr_rules (groupid, prefix, gwlist) VALUES (:groupid, :prefix, 'a')"), rows)
+        arguments = connection, Config(), ChangedRecords()
+        whole = RouteStore(*arguments)
+        for _ in range(40):
+            after, limit = random.choice(("", "0/", "1/", "10/", "2/")) + spell("0149#+A-"), random.choice((1, 7, 50))
+            assert RouteStore(*arguments).list_records(after, limit) == SqlTableRepository.list_records(
+                whole, after, limit
+            )
 
 
 def test_page_and_removal_of_a_gateway_read_few_whole_rules(load, engine, monkeypatch):

@@ -6,12 +6,11 @@ therefore derives the record ids from the rows, in the way the server does. Only
 
 from __future__ import annotations
 
-import re
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cache, cached_property
+from functools import cached_property
 from heapq import nsmallest
 from http import HTTPStatus
 from ipaddress import ip_address
@@ -30,6 +29,7 @@ from workers.provisioning.edits import GATEWAY_ACCOUNT_PREFIX, FieldChanges, bui
 from workers.provisioning.gateway_fields import build_account, choose_set
 from workers.provisioning.models import EMPTY_ROUTE_PREFIX_IN_URL, AddressGroup, Domain, Gateway, Route, Rule
 from workers.provisioning.problems import ApiProblem, FieldPath, make_http_409_error, make_invalid_value_error
+from workers.provisioning.route_ids import find_route_keys, read_group_ids, read_id_suffix, split_list_column
 from workers.provisioning.store import (
     ApiWriteOperation,
     BodyT,
@@ -439,16 +439,8 @@ class RouteStore(SqlTableRepository[Route]):
         return record_id in self._rows_by_record_id
 
     def list_records(self, after: str, limit: int, **filters: str) -> RecordPage:
-        """Return up to `limit` routes that follow the id `after`. Of the other rules, only the keys are read."""
-        keys = self.connection.exec_driver_sql("SELECT groupid, prefix FROM dr_rules").all()
-        list_groups = cache(_format_groups)
-        spellings = [
-            (record_id, spelling)
-            for groups, spelling in keys
-            if (prefix := _format_prefix(spelling))
-            for group in list_groups(groups)
-            if (record_id := group + prefix) > after
-        ]
+        """Return up to `limit` routes that follow the id `after`."""
+        spellings = find_route_keys(self.connection, after, limit + 1)
         ids = nsmallest(limit + 1, {record_id for record_id, _ in spellings})
         wanted = {spelling for record_id, spelling in spellings if record_id <= ids[-1]}
         prefix_column = self._table.c.prefix
@@ -462,9 +454,9 @@ class RouteStore(SqlTableRepository[Route]):
         """Return the API ids of the routes that a `dr_rules` row belongs to: one
         "GROUP/PREFIX" for each routing group that the row lists.
         """
-        prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
+        prefix = read_id_suffix(row)
         _rule_priority(row)  # raises for a row that `rows_to_record` could not convert
-        return {f"{group}/{prefix}" for group in _group_ids(row)}
+        return {f"{group}/{prefix}" for group in read_group_ids(row)}
 
     def pop_cached_rows_by_record_id(self, record_id: str) -> list[Row]:
         """Detach a route from its `dr_rules` rows, and return the rows that the caller must overwrite or delete.
@@ -474,7 +466,7 @@ class RouteStore(SqlTableRepository[Route]):
         """
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().pop_cached_rows_by_record_id(record_id):
-            if other_groups := [item for item in _group_ids(row) if item != group]:
+            if other_groups := [item for item in read_group_ids(row) if item != group]:
                 self._update_rows([(row, {"groupid": ",".join(map(str, other_groups))})])
             else:
                 own_rows.append(row)
@@ -545,36 +537,14 @@ class RouteStore(SqlTableRepository[Route]):
         return {read_text_column(row, "gwid") for row in gateways} | _carrier_names(self.connection)
 
 
-def _format_groups(value: Any) -> list[str]:
-    """Return the start of the id of each route with this value in `groupid`; [] if it is invalid."""
-    with suppress(ValueError):
-        return [f"{group}/" for group in _group_ids({"groupid": value})]
-    return []
-
-
-def _format_prefix(value: Any) -> str:
-    """Return the end of the ids of the routes with this value in `prefix`; "" if it is invalid."""
-    with suppress(ValueError):
-        return gateway_rows.parse_prefix_column({"prefix": value}, "prefix") or EMPTY_ROUTE_PREFIX_IN_URL
-    return ""
-
-
 def _rule_priority(row: Row) -> int:
     return int(read_text_column(row, "priority") or 0)
-
-
-def _split_list_column(row: Row, name: str) -> list[str]:
-    return [part.strip() for part in re.split("[,;]", read_text_column(row, name)) if part.strip()]
-
-
-def _group_ids(row: Row) -> list[int]:
-    return [int(item.removesuffix(".0")) for item in _split_list_column(row, "groupid")]
 
 
 def _split_gwlist(row: Row) -> WeightedDestinationNames:
     """Return the names and weights in a row's `gwlist`. A malformed weight counts as 1."""
     destinations = []
-    for part in _split_list_column(row, "gwlist"):
+    for part in split_list_column(row, "gwlist"):
         name, _, weight = map(str.strip, part.partition("="))
         destinations.append((name, int(weight) if weight.isdecimal() else 1))
     return destinations
