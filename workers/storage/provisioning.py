@@ -18,7 +18,7 @@ from itertools import cycle
 from math import inf
 from typing import Any, Final
 
-from proxy.storage.provisioned import RATE_DECKS_TABLE, group_replicated_tables
+from proxy.storage.provisioned import RATE_DECKS_TABLE, SYNC_BUCKET_COUNT, group_replicated_tables
 from proxy.storage.queries import StorageQuery
 from proxy.storage.row_messages import (
     ALL_ROWS_HASH_ANNOUNCEMENT,
@@ -297,7 +297,11 @@ class ProvisioningSyncThread:
         ):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
-        return self._last_error or ("" if self.has_caught_up_with_peer else "they are still being copied")
+        if self._last_error or self.has_caught_up_with_peer:
+            return self._last_error
+        # The records are spread evenly over the buckets.
+        bucket = max((each.bucket for each in self._sync_pass_by_peer.values()), default=0)
+        return f"they are still being copied ({10 * bucket // SYNC_BUCKET_COUNT * 10} % done)"
 
     def _pause(self, seconds: float) -> None:
         """Suspend the replication thread for `seconds`. Messages that peers send meanwhile are

@@ -122,6 +122,21 @@ def test_rows_written_on_one_node_are_reported_on_both(context, tmp_path, lines)
     )
 
 
+def test_first_copy_reports_its_progress(context, tmp_path, monkeypatch):
+    monkeypatch.setattr(provisioning_state, "SYNC_RESPONSE_TARGET_BYTES", 2_000)
+    one, other = Side(context, tmp_path, 1, "domain"), Side(context, tmp_path, 2, "domain")
+    in_database(one, "INSERT INTO domain (domain) VALUES " + ", ".join(f"('{n}.example')" for n in range(500)))
+    reported = set()
+    for _ in range(200):
+        one.step(other), other.step(one)
+        if other.thread.is_in_first_copy:
+            percent = int(other.thread._replication_failure_reason().split("(")[1].removesuffix(" % done)"))
+            assert percent == pytest.approx(len(in_database(other, "SELECT id FROM domain")) / 5, abs=15)
+            reported.add(percent)
+    assert len(reported) > 5
+    assert other.thread._replication_failure_reason() == ""
+
+
 def test_named_write_reaches_the_peer_without_a_scan(context, tmp_path, monkeypatch):
     tables = "subscriber", "dbaliases"
     one, other = Side(context, tmp_path, 1, *tables), Side(context, tmp_path, 2, *tables)
