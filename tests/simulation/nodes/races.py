@@ -17,6 +17,7 @@ from loadtests.reliability.layouts.definitions import LAYOUTS
 from loadtests.reliability.layouts.deployment import Failure, Sleep, expect
 from loadtests.reliability.layouts.faults import FAULTS
 from loadtests.reliability.layouts.parties import Party
+from loadtests.reliability.layouts.scenarios import push
 from loadtests.reliability.ledger.agent import Leg
 from tests.simulation.nodes.layouts import simulate_layout
 from tests.support.cluster.simulated_machine import Machine
@@ -185,6 +186,22 @@ async def acknowledge_at_other_node(case: Case) -> None:
         raise Failure("the 487 was retransmitted after its ACK")
 
 
+async def wake_app_after_power_cut(case: Case) -> None:
+    """The ACK for an unreplicated answer looks like a split brain. A sleeping app's silence is no evidence for that."""
+    case.places = (0, 0, 0)
+    deployment, (caller, callee) = case.deployment, await case.ring()
+    await Sleep(1)
+    deployment.replication_lag_s = 600.0
+    with case.phones[0].delaying(b"ACK"):
+        callee.agent.send_final_response(callee, 200)
+        await expect("the 200", lambda: caller.is_up)
+        case.phones[1].is_offline = True  # a retransmission would tell the standby of the answer
+        deployment.power_off(1)
+        deployment.route(0, 2)
+        await Sleep(4)
+    await push(case)
+
+
 RACES: Final[list[tuple[str, Race]]] = [
     *product(("anycast", "sites"), [call_new_binding]),
     *(("anycast", partial(return_with_ended_calls, absence_s=seconds)) for seconds in (1, 20)),
@@ -197,6 +214,7 @@ RACES: Final[list[tuple[str, Race]]] = [
     ("anycast", retrieve_with_slow_replication),
     *(("anycast", partial(offer_during_retrieval, is_from_parked=each)) for each in (False, True)),
     ("anycast", acknowledge_at_other_node),
+    ("pair", wake_app_after_power_cut),
 ]
 
 

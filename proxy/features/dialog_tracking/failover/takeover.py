@@ -15,7 +15,7 @@ brain.
 
 The node then drops the fork and restores it once from the dialog record. This retransmits the
 INVITE as a probe. If the callee responds that it is ringing, the call continues. Otherwise the call
-waits for its next message or for the end of the network partition.
+waits for its next message or for the end of the network partition. A fork that waits for a sleeping app is kept.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from proxy.core.branch_states import CALLING, FINAL_RESPONSE_RECEIVED, PROCEEDIN
 from proxy.core.fork import Fork
 from proxy.core.proxy_core import ProxyCore
 from proxy.core.proxy_request import make_proxy_request
-from proxy.core.request import ServerRequest
+from proxy.core.request import RING_TIMEOUT_TOLERANCE_MS, ServerRequest
 from proxy.dialog.billing.outage import Outage
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.encoding.header import (
@@ -189,7 +189,7 @@ class CallSetupFailover:
         elif self._is_handled_by_other_worker(fork, dialog):
             return True
         else:
-            must_wait = self._may_responses_be_lost(fork, dialog)
+            must_wait = self._may_responses_be_lost(fork, dialog) and not _awaits_sleeping_app(fork)
         if not (must_wait and self._stored_invite_if_resumable_here(dialog)):
             return False
         self.dialog_keys_to_resume.add(dialog.key)
@@ -600,6 +600,21 @@ class CallSetupFailover:
             return dialog.owner_node == self.own_node_and_pid[0]  # also after adopting its row
         tag = dialog.sharing_tag
         return cluster.is_this_node_responsible_for_record(tag, node)
+
+
+def _awaits_sleeping_app(fork: Fork) -> bool:
+    """Return True while an app that a push notification wakes still has time to register, before the ring timeout.
+
+    Its silence does not suggest lost responses, and its REGISTER would not resume a dropped fork.
+    """
+    now_ms, push = fork.worker.wall_ms, fork.worker.registrar.rules.push
+    if push is None or 0 < fork.final_response_deadline_ms <= now_ms + RING_TIMEOUT_TOLERANCE_MS:
+        return False
+    return any(
+        branch.state < CALLING or now_ms < branch.sent_at_ms + 1_000 * push.wait_for_register_s
+        for branch in fork.branches
+        if branch.target.push_notification_data is not None and branch.state <= CALLING
+    )
 
 
 def _expire_setup(dialog: Dialog) -> bool:
