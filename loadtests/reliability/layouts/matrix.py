@@ -67,10 +67,8 @@ def count_users(layout: Layout, options: argparse.Namespace) -> int:
     faults = [name for name in options.faults if name in layout.faults] or options.faults[:1]
     waves = ["", *faults, *("" for _ in faults if not options.quick)]
     return int(options.repeat) * sum(
-        scenario.user_count
+        scenario.user_count * len(scenario.list_placements(layout, fault))
         for fault, scenario in product(waves, _select_scenarios(options).values())
-        for places in product(layout.party_places, repeat=scenario.party_count)
-        if scenario.applies(layout, fault, places)
     )
 
 
@@ -132,7 +130,7 @@ class Matrix:
         await self._finish(wave)
 
     async def _resume(self, wave: dict[Case, Scenario], fault: Fault) -> None:
-        """Let the cases pass their checkpoints. On a small machine, those in which no timer runs take turns."""
+        """Resume the cases after a fault. With more nodes than cores, stagger those that have no running SIP timer."""
         for case, scenario in sorted(wave.items(), key=lambda item: _can_wait(item[1])):
             if _can_wait(scenario) and self._deployment.resume_interval_s:
                 await Sleep(self._deployment.resume_interval_s)
@@ -158,8 +156,7 @@ class Matrix:
 
     def _list_placements(self, scenario: Scenario, fault: str) -> list[tuple[int, ...]]:
         layout = self._deployment.layout
-        placements = list(product(layout.party_places, repeat=scenario.party_count))
-        placements = [places for places in placements if scenario.applies(layout, fault, places)]
+        placements = scenario.list_placements(layout, fault)
         if not fault:
             placements = [] if scenario.state == "outage" else placements
             return [x for x in placements if not (self._options.quick and x[0])]  # the others are mirror images

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import product
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -31,6 +32,11 @@ class Scenario(NamedTuple):
     # tells from the fault's name, which may be empty, and the parties' places whether the scenario is worth running
     applies: Callable[[Layout, str, Sequence[int]], bool] = lambda *_: True
     user_count: int = 2  # the most subscribers that one case needs
+
+    def list_placements(self, layout: Layout, fault: str) -> list[tuple[int, ...]]:
+        """Return each assignment of the parties to places for which the scenario applies."""
+        placements = product(layout.party_places, repeat=self.party_count)
+        return [places for places in placements if self.applies(layout, fault, places)]
 
 
 async def _expect_keepalive(phone: Party, server: str) -> None:

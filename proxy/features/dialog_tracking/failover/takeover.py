@@ -198,7 +198,7 @@ class CallSetupFailover:
     def must_postpone_response_timeout(self, fork: Fork) -> bool:
         """Return True while this node's own INVITE, as to a transfer target, may lack a response because of an outage.
 
-        Unlike a caller's INVITE, it cannot be restored from the dialog record later, so its fork must go on.
+        Unlike a caller's INVITE, it cannot be restored from the dialog record later, so its fork must continue.
         """
         dialog = None if fork.is_in_dialog else fork.forwarding.dialog
         if dialog is None or fork.server_transaction.listener != LISTENER_ID_FOR_OWN_REQUESTS:
